@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Client, Compare, Config, Delete, Error, Grant, History, Must, Node, Op, Put, Range, Session, Step,
-    Target, Txn, flag,
+    Client, Compare, CompareOp, Config, Delete, Error, Grant, HistoryQuery, Node, Op, Put, Range, Session,
+    Step, Target, Txn, flag,
 };
 
 fn main() -> Result<(), Error> {
@@ -13,34 +13,34 @@ fn main() -> Result<(), Error> {
 
     // Keys have revisions; a watch returns all changes from a revision on.
     let revision = client.put(b"fruit/apple", b"red")?;
-    let watch = client.watch(History {
+    let watch = client.watch(HistoryQuery {
         key: b"fruit/".to_vec(),
         end: b"fruit0".to_vec(),
         revision,
-        flags: flag::BEFORE,
-        ..History::default()
+        flags: flag::PREV_KV,
+        ..HistoryQuery::default()
     })?;
     client.put(b"fruit/apple", b"green")?;
     let apple = client.get(b"fruit/apple")?.expect("it was just put");
     println!("{} at revision {}", String::from_utf8_lossy(&apple.value), apple.modified);
 
-    // Many at once: several requests may be under way, and one command of the log may have several operations.
-    let tickets: Result<Vec<_>, Error> = (0..100)
+    // Requests can be pipelined, and each write may contain several operations.
+    let requests: Result<Vec<_>, Error> = (0..100)
         .map(|n| {
             let key = format!("number/{n:03}").into_bytes();
             client.pipe().start_write(&[Op::Put(Put { key, value: b"x".to_vec(), ..Put::default() })])
         })
         .collect();
-    for ticket in tickets? {
-        client.pipe().finish(ticket)?;
+    for request in requests? {
+        client.pipe().finish(request)?;
     }
     let numbers = Range { key: b"number/".to_vec(), end: b"number0".to_vec(), limit: 3, ..Range::default() };
-    let found = client.range(numbers)?;
-    println!("{} of more numbers: {}", found.kvs.len(), found.more);
+    let result = client.range(numbers)?;
+    println!("{} of more numbers: {}", result.kvs.len(), result.more);
 
     // Takes the lock only if no other client has it.
     let absent =
-        Compare { key: b"lock".to_vec(), end: Vec::new(), must_be: Must::Equal, target: Target::Version(0) };
+        Compare { key: b"lock".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
     let (lease, ttl_s) = client.grant(Grant { lease: 0, ttl_s: 10 })?;
     let lock = Put { key: b"lock".to_vec(), value: b"me".to_vec(), lease, flags: 0 };
     let node = Node { compares: vec![absent], then: vec![Step::Put(lock)], otherwise: Vec::new() };
@@ -51,11 +51,11 @@ fn main() -> Result<(), Error> {
     client.delete_range(Delete { key: b"fruit/".to_vec(), end: b"fruit0".to_vec(), flags: 0 })?;
     while let Some(changes) = client.next_changes(watch, Duration::from_millis(200))? {
         for change in &changes.changes {
-            let (key, value) = (&change.now.key, &change.now.value);
-            let before = change.before.as_ref().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
-            let what = if change.deleted { "deleted" } else { "put" };
+            let (key, value) = (&change.current.key, &change.current.value);
+            let previous = change.previous.as_ref().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
+            let action = if change.deleted { "deleted" } else { "put" };
             println!(
-                "revision {}: {what} {} {} (before: {before:?})",
+                "revision {}: {action} {} {} (before: {previous:?})",
                 changes.revision,
                 String::from_utf8_lossy(key),
                 String::from_utf8_lossy(value)

@@ -1,9 +1,11 @@
 #[global_allocator]
-static ALLOCATOR: quorate_drive::budget::Counting = quorate_drive::budget::Counting;
+static ALLOCATOR: quorate_drive::budget::CountingAllocator = quorate_drive::budget::CountingAllocator;
 
 fn main() -> std::process::ExitCode {
-    quorate::tools::run(quorate::tools::Cli::of(std::env::args_os())).unwrap_or_else(|(status, why)| {
-        eprintln!("quorate: {why}");
-        status
-    })
+    quorate::tools::run(quorate::tools::Cli::from_args(std::env::args_os())).unwrap_or_else(
+        |(status, error)| {
+            eprintln!("quorate: {error}");
+            status
+        },
+    )
 }

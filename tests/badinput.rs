@@ -1,41 +1,41 @@
-//! Directories that must not be opened: the built binary says which file is wrong, where, and what to do, and changes nothing.
+//! Tests of invalid data directories. The binary must report the file, the offset and the remedy, and must change nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_base::sum;
+use quorate_base::checksum;
 
 const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 
-/// Runs `quorate COMMAND`, which must end soon. Returns whether it failed, and its error output.
-fn run(command: &str, dir: &Path, more: &[&str]) -> (bool, String) {
-    let out = dir.with_extension("out");
-    let file = std::fs::File::create(&out).unwrap();
+/// Runs `quorate COMMAND`, which must exit within two minutes. Returns whether it failed, and its stderr.
+fn run(command: &str, dir: &Path, extra_args: &[&str]) -> (bool, String) {
+    let stderr_path = dir.with_extension("out");
+    let file = std::fs::File::create(&stderr_path).unwrap();
     let mut child = Command::new(QUORATE)
         .args([command, "--data"])
         .arg(dir)
         .args(["--native", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--cores", "1"])
-        .args(more)
+        .args(extra_args)
         .stdout(Stdio::null())
         .stderr(file)
         .spawn()
         .unwrap();
-    let begin = Instant::now();
-    let ended = loop {
-        if let Some(ended) = child.try_wait().unwrap() {
-            break ended;
+    let start = Instant::now();
+    let status = loop {
+        if let Some(status) = child.try_wait().unwrap() {
+            break status;
         }
-        if begin.elapsed() > Duration::from_secs(120) {
+        if start.elapsed() > Duration::from_secs(120) {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("`quorate {command}` runs in a directory that it must refuse ({more:?})");
+            panic!("`quorate {command}` runs in a directory that it must refuse ({extra_args:?})");
         }
         std::thread::sleep(Duration::from_millis(10));
     };
-    (!ended.success(), std::fs::read_to_string(out).unwrap())
+    (!status.success(), std::fs::read_to_string(stderr_path).unwrap())
 }
 
 /// The length and hash of every file except the lock and the admin token.
@@ -45,89 +45,89 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
         files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
     files
         .map(|path| (path.clone(), std::fs::read(path).unwrap()))
-        .map(|(p, b)| (p, (b.len(), sum::hash128(&b))))
+        .map(|(p, b)| (p, (b.len(), checksum::hash128(&b))))
         .collect()
 }
 
-fn refused(dir: &Path, more: &[&str], words: &[&str]) {
+fn assert_rejected(dir: &Path, extra_args: &[&str], fragments: &[&str]) {
     let before = contents(dir);
-    let (failed, said) = run("serve", dir, more);
-    assert!(failed, "{said}");
-    for word in words {
-        assert!(said.contains(word), "no {word:?} in: {said}");
+    let (failed, output) = run("serve", dir, extra_args);
+    assert!(failed, "{output}");
+    for fragment in fragments {
+        assert!(output.contains(fragment), "no {fragment:?} in: {output}");
     }
-    assert!(!said.contains("panicked"), "{said}");
-    assert_eq!(before, contents(dir), "something was written: {said}");
+    assert!(!output.contains("panicked"), "{output}");
+    assert_eq!(before, contents(dir), "something was written: {output}");
 }
 
 #[test]
-fn a_foreign_or_invalid_directory_is_refused_and_left_unchanged() {
-    let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-    let dir = scratch.path().join("data");
+fn foreign_or_invalid_directory_is_rejected_unchanged() {
+    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+    let dir = tmp.path().join("data");
     std::fs::create_dir(&dir).unwrap();
-    refused(&dir, &[], &["super is missing", "quorate format"]);
+    assert_rejected(&dir, &[], &["super is missing", "quorate format"]);
 
     std::fs::write(dir.join("super"), vec![0x5a; 32 << 10]).unwrap();
-    refused(&dir, &[], &["super at offset 0", "is not quorate's", "pass the directory"]);
-    let (failed, said) = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(failed && said.contains("exists already"), "{said}");
+    assert_rejected(&dir, &[], &["super at offset 0", "is not quorate's", "pass the directory"]);
+    let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
+    assert!(failed && output.contains("exists already"), "{output}");
     std::fs::remove_file(dir.join("super")).unwrap();
 
-    let (failed, said) = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(!failed, "{said}");
-    let again = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(again.0 && again.1.contains("exists already"), "{}", again.1);
+    let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
+    assert!(!failed, "{output}");
+    let second_run = run("format", &dir, &["--cluster", CLUSTER]);
+    assert!(second_run.0 && second_run.1.contains("exists already"), "{}", second_run.1);
     let before = contents(&dir);
-    let (failed, said) = run("format", &dir, &["--once", "--cluster", CLUSTER]);
-    assert!(!failed && before == contents(&dir), "{said}");
-    let other = "ffffffffffffffffffffffffffffffff";
-    refused(
+    let (failed, output) = run("format", &dir, &["--once", "--cluster", CLUSTER]);
+    assert!(!failed && before == contents(&dir), "{output}");
+    let other_cluster = "ffffffffffffffffffffffffffffffff";
+    assert_rejected(
         &dir,
-        &["--cluster", other],
+        &["--cluster", other_cluster],
         &["super at offset 0 belongs to cluster", CLUSTER, "of this cluster"],
     );
-    refused(&dir, &["--node", "2"], &["super at offset 0 belongs to node 1", "of this node"]);
+    assert_rejected(&dir, &["--node", "2"], &["super at offset 0 belongs to node 1", "of this node"]);
 
-    let whole = std::fs::read(dir.join("super")).unwrap();
-    let copy = whole.len() / 4;
-    let mut newer = whole.clone();
-    for start in (0..4).map(|n| n * copy) {
+    let original = std::fs::read(dir.join("super")).unwrap();
+    let copy_len = original.len() / 4;
+    let mut newer = original.clone();
+    for start in (0..4).map(|n| n * copy_len) {
         newer[start + 8] = 9;
-        let crc = sum::crc32c(&newer[start + 8..start + copy]);
+        let crc = checksum::crc32c(&newer[start + 8..start + copy_len]);
         newer[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     }
     std::fs::write(dir.join("super"), &newer).unwrap();
-    let this = concat!("start quorate ", env!("CARGO_PKG_VERSION"), " again");
-    refused(&dir, &[], &["super at offset 0 has format 9", this]);
+    let restart_hint = concat!("start quorate ", env!("CARGO_PKG_VERSION"), " again");
+    assert_rejected(&dir, &[], &["super at offset 0 has format 9", restart_hint]);
 
-    std::fs::write(dir.join("super"), &whole[..copy]).unwrap();
-    refused(&dir, &[], &["super ends at offset 8192", "32768 bytes", "restore it"]);
+    std::fs::write(dir.join("super"), &original[..copy_len]).unwrap();
+    assert_rejected(&dir, &[], &["super ends at offset 8192", "32768 bytes", "restore it"]);
 
-    let mut spoilt = whole.clone();
-    (0..4).for_each(|n| spoilt[n * copy + 100] ^= 1);
-    std::fs::write(dir.join("super"), &spoilt).unwrap();
-    refused(&dir, &[], &["super is damaged at offset", "replace this member"]);
-    std::fs::write(dir.join("super"), &whole).unwrap();
+    let mut corrupted = original.clone();
+    (0..4).for_each(|n| corrupted[n * copy_len + 100] ^= 1);
+    std::fs::write(dir.join("super"), &corrupted).unwrap();
+    assert_rejected(&dir, &[], &["super is damaged at offset", "replace this member"]);
+    std::fs::write(dir.join("super"), &original).unwrap();
 
     let segment = dir.join("segment-00001");
     let length = std::fs::metadata(&segment).unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&segment).unwrap().set_len(length / 2).unwrap();
-    refused(&dir, &[], &["segment-00001 ends at offset", "cut short"]);
+    assert_rejected(&dir, &[], &["segment-00001 ends at offset", "cut short"]);
     std::fs::remove_file(&segment).unwrap();
-    refused(&dir, &[], &["segment-00001 is missing", "replace this member"]);
+    assert_rejected(&dir, &[], &["segment-00001 is missing", "replace this member"]);
 }
 
 /// Skipped if this user may not mount file systems.
 #[test]
-fn a_read_only_file_system_is_refused_by_name() {
-    let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-    let dir = scratch.path().join("data");
-    let (failed, said) = run("format", &dir, &["--cluster", CLUSTER]);
-    assert!(!failed, "{said}");
+fn read_only_file_system_is_reported() {
+    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+    let dir = tmp.path().join("data");
+    let (failed, output) = run("format", &dir, &["--cluster", CLUSTER]);
+    assert!(!failed, "{output}");
     let mount =
         |args: &[&str]| Command::new("mount").args(args).arg(&dir).status().is_ok_and(|s| s.success());
-    let at = dir.to_str().unwrap();
-    if !mount(&["--bind", at]) {
+    let mount_point = dir.to_str().unwrap();
+    if !mount(&["--bind", mount_point]) {
         return println!("not run: this user may not mount");
     }
     let unmount = || drop(Command::new("umount").arg(&dir).status());
@@ -136,9 +136,9 @@ fn a_read_only_file_system_is_refused_by_name() {
         return println!("not run: no read-only bind mounts here");
     }
     let before = contents(&dir);
-    let (failed, said) = run("serve", &dir, &[]);
+    let (failed, output) = run("serve", &dir, &[]);
     let after = contents(&dir);
     unmount();
-    assert!(failed && said.to_lowercase().contains("read-only") && said.contains("--data"), "{said}");
+    assert!(failed && output.to_lowercase().contains("read-only") && output.contains("--data"), "{output}");
     assert_eq!(before, after);
 }

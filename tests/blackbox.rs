@@ -1,6 +1,6 @@
 //! Real processes, killed, frozen and damaged under load. No acknowledged write may be lost, and every read is checked.
 //!
-//! `QUORATE_ROUNDS=30` makes the killing longer, `QUORATE_SEED=N` repeats a run.
+//! `QUORATE_ROUNDS=30` runs more rounds of kills. `QUORATE_SEED=N` repeats a run.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
@@ -12,119 +12,126 @@ use std::time::{Duration, Instant};
 use quorate_base::Rng;
 use quorate_client::{Client, Config, Pipe, Query, Range};
 use support::cluster::{Cluster, QUORATE};
-use support::crowd::{Crowd, audit};
 use support::small_disk::{Ballast, SmallDisk};
-use support::{setting, within};
+use support::writers::{WriterPool, audit};
+use support::{env_or, poll_until};
 
-/// How long it may take until writes continue. An election takes one message if the leader died, and 0.9 to 1.8 s if it is silent
-/// (`scripts/bench failover` measures both); the rest is for a slow and busy machine.
-const RESUMES: Duration = Duration::from_secs(120);
+/// The time limit for writes to resume. An election takes one message if the leader died, and 0.9 to 1.8 s if it is unresponsive
+/// (`scripts/bench failover` measures both). The rest is a margin for slow, busy machines.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn pause(millis: u64) {
+fn sleep_ms(millis: u64) {
     std::thread::sleep(Duration::from_millis(millis));
 }
 
 /// Goal: `kill -9` of the leader, of a follower, and of all nodes, in turn, loses no data.
 #[test]
-fn acknowledged_writes_outlive_kills() {
-    kill_in_turn(Cluster::start("kills"), setting("QUORATE_ROUNDS", 6));
+fn acknowledged_writes_survive_kills() {
+    kill_in_turn(Cluster::start("kills"), env_or("QUORATE_ROUNDS", 6));
 }
 
-/// Goal: the same holds in containers.
+/// Goal: `kill -9` also loses no data where io_uring is blocked, as it is in containers.
 #[test]
-fn acknowledged_writes_outlive_kills_where_io_uring_is_forbidden() {
+fn acknowledged_writes_survive_kills_without_io_uring() {
     let cluster = Cluster::start_without_io_uring("forbidden");
     for id in 1..=3 {
-        let said = cluster.log_of(id);
-        assert!(said.contains("io_uring is filtered") && said.contains("epoll"), "{said}");
+        let text = cluster.log_of(id);
+        assert!(text.contains("io_uring is filtered") && text.contains("epoll"), "{text}");
     }
-    kill_in_turn(cluster, setting("QUORATE_ROUNDS", 3));
+    kill_in_turn(cluster, env_or("QUORATE_ROUNDS", 3));
 }
 
-/// Goal: a ZooKeeper client of a follower does not notice the death of the leader. On a busy machine, an election may take too long
-/// for that, so there are several attempts.
+/// Goal: a ZooKeeper client of a follower stays connected when the leader dies. On a busy machine an election may take too long
+/// for that, so the test makes several attempts.
 #[test]
-fn a_zookeeper_connection_outlasts_an_election() {
+fn zookeeper_connection_survives_an_election() {
     let cluster = Cluster::start("zk-election");
-    let has_outlasted = (0..5).any(|nth| {
-        let (leader, at) = (cluster.leader(), cluster.node(cluster.follower()).zk.unwrap());
-        let mut keeper = within(RESUMES, || support::keeper::Keeper::connect(at)).expect("a session");
+    let has_survived = (0..5).any(|index| {
+        let (leader, addr) = (cluster.leader(), cluster.node(cluster.follower()).zk.unwrap());
+        let mut zk_client =
+            poll_until(RECOVERY_TIMEOUT, || support::zk_client::ZkClient::connect(addr)).expect("a session");
         cluster.kill(&[leader]);
-        let result = keeper.create(&format!("/after-{nth}"), "the kill");
+        let result = zk_client.create(&format!("/after-{index}"), "the kill");
         cluster.restart(leader);
         cluster.await_ready(&[1, 2, 3]);
         result == Some(0)
     });
-    assert!(has_outlasted, "each election closed the connection");
+    assert!(has_survived, "each election closed the connection");
 }
 
 fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
-    let seed = setting("QUORATE_SEED", 1);
+    let seed = env_or("QUORATE_SEED", 1);
     let mut rng = Rng::new(seed);
-    let crowd = Crowd::start(cluster.servers(), 6, rng.next_u64());
+    let writers = WriterPool::start(cluster.servers(), 6, rng.next_u64());
     for round in 1..=rounds {
         let victims = match round % 3 {
             1 => vec![cluster.leader()],
             2 => vec![cluster.follower()],
             _ => vec![1, 2, 3],
         };
-        cluster.doing(format!("killing {victims:?} in round {round} of {rounds} (QUORATE_SEED={seed})"));
-        pause(rng.between(200, 600));
-        crowd.check();
+        cluster.set_step(format!("killing {victims:?} in round {round} of {rounds} (QUORATE_SEED={seed})"));
+        sleep_ms(rng.between(200, 600));
+        writers.check();
         cluster.kill(&victims);
         if victims.len() < 3 {
-            let gap = crowd.time_to_ack(RESUMES);
+            let gap = writers.time_to_ack(RECOVERY_TIMEOUT);
             println!("round {round}: {victims:?} killed, writes went on after {gap:?}");
         }
-        // Some nodes return at once, others after they have missed much.
-        pause(rng.below(2) * 300);
+        // Restart some nodes immediately, and others after they have fallen behind.
+        sleep_ms(rng.below(2) * 300);
         victims.iter().for_each(|id| cluster.restart(*id));
         cluster.await_ready(&victims);
-        crowd.time_to_ack(RESUMES);
+        writers.time_to_ack(RECOVERY_TIMEOUT);
     }
-    cluster.doing("comparing nodes and books after the last round");
-    let acks = crowd.acks();
-    audit(&cluster.nodes(), &crowd.finish());
+    cluster.set_step("comparing nodes and books after the last round");
+    let acks = writers.acks();
+    audit(&cluster.nodes(), &writers.finish());
     println!("{acks} acknowledged writes are there after {rounds} rounds");
 }
 
 /// Goal: a frozen leader is replaced, and when it wakes up it neither returns old data nor loses any.
 #[test]
 fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
-    let (rounds, seed) = (setting("QUORATE_ROUNDS", 6).div_ceil(3), setting("QUORATE_SEED", 2));
+    let (rounds, seed) = (env_or("QUORATE_ROUNDS", 6).div_ceil(3), env_or("QUORATE_SEED", 2));
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start("frozen");
-    let crowd = Crowd::start(cluster.servers(), 6, rng.next_u64());
+    let writers = WriterPool::start(cluster.servers(), 6, rng.next_u64());
     for round in 1..=rounds {
-        cluster.doing(format!("freezing the leader in round {round} of {rounds} (QUORATE_SEED={seed})"));
-        pause(rng.between(200, 600));
+        cluster.set_step(format!("freezing the leader in round {round} of {rounds} (QUORATE_SEED={seed})"));
+        sleep_ms(rng.between(200, 600));
         let frozen = cluster.node(cluster.leader());
         let others: Vec<u64> = (1..=3).filter(|id| *id != frozen.id).collect();
-        let alone = Config::new([frozen.native.clone()]);
-        let mut patient = within(RESUMES, || Pipe::connect(alone.clone()).ok()).expect("a healthy cluster");
+        let pinned_config = Config::new([frozen.native.clone()]);
+        let mut pinned_client = poll_until(RECOVERY_TIMEOUT, || Pipe::connect(pinned_config.clone()).ok())
+            .expect("a healthy cluster");
         // The server list begins with the frozen node: the client must find another server by itself.
         let mut servers = vec![frozen.native.clone()];
         servers.extend(others.iter().map(|id| cluster.node(*id).native));
-        let hasty = Config::new(servers).timeout(Duration::from_secs(1));
-        let mut mover = within(RESUMES, || Client::connect(hasty.clone()).ok()).expect("a healthy cluster");
-        let mark = format!("mark/{round}");
-        within(RESUMES, || mover.put(mark.as_bytes(), b"before").ok()).expect("a healthy cluster");
+        let failover_config = Config::new(servers).timeout(Duration::from_secs(1));
+        let mut failover_client =
+            poll_until(RECOVERY_TIMEOUT, || Client::connect(failover_config.clone()).ok())
+                .expect("a healthy cluster");
+        let marker_key = format!("mark/{round}");
+        poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"before").ok())
+            .expect("a healthy cluster");
 
         frozen.signal(libc::SIGSTOP);
-        let begin = Instant::now();
-        let heir = within(RESUMES, || cluster.leader_of(&others));
-        let elected = begin.elapsed();
-        let heir = heir.unwrap_or_else(|| panic!("no new leader {RESUMES:?} after node {} froze", frozen.id));
-        crowd.time_to_ack(RESUMES);
-        println!("round {round}: node {} frozen, {heir} leads after {elected:?}", frozen.id);
-        let done = within(RESUMES, || mover.put(mark.as_bytes(), b"after").ok());
-        done.expect("a client leaves a server that has fallen silent");
+        let start = Instant::now();
+        let new_leader = poll_until(RECOVERY_TIMEOUT, || cluster.leader_among(&others));
+        let election_time = start.elapsed();
+        let new_leader = new_leader
+            .unwrap_or_else(|| panic!("no new leader {RECOVERY_TIMEOUT:?} after node {} froze", frozen.id));
+        writers.time_to_ack(RECOVERY_TIMEOUT);
+        println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen.id);
+        let result =
+            poll_until(RECOVERY_TIMEOUT, || failover_client.put(marker_key.as_bytes(), b"after").ok());
+        result.expect("a client leaves a server that has fallen silent");
         // This request is in the frozen node's socket when it wakes up, and the node still believes that it leads.
-        let query = Query::Range(Range { key: mark.clone().into_bytes(), ..Range::default() });
-        let asked = patient.start_query(&query, false).unwrap();
-        patient.flush().unwrap();
+        let query = Query::Range(Range { key: marker_key.clone().into_bytes(), ..Range::default() });
+        let request_id = pinned_client.start_query(&query, false).unwrap();
+        pinned_client.flush().unwrap();
         frozen.signal(libc::SIGCONT);
-        match patient.finish(asked) {
+        match pinned_client.finish(request_id) {
             Ok(reply) => assert!(
                 reply.windows(5).any(|part| part == b"after"),
                 "a linearizable read from the old leader came from the past: {:?}",
@@ -133,188 +140,200 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
             Err(error) => println!("round {round}: the old leader answered: {error}"),
         }
         cluster.await_ready(&[frozen.id]);
-        crowd.time_to_ack(RESUMES);
-        crowd.check();
+        writers.time_to_ack(RECOVERY_TIMEOUT);
+        writers.check();
     }
-    cluster.doing("comparing nodes and books after the last round");
-    audit(&cluster.nodes(), &crowd.finish());
+    cluster.set_step("comparing nodes and books after the last round");
+    audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Goal: a byte that the disk returns wrong is detected, and the batch is repaired from the other nodes.
+/// Goal: a corrupted byte on disk is detected, and the batch is repaired from the other nodes.
 #[test]
 fn a_flipped_byte_is_repaired_from_the_others() {
-    let seed = setting("QUORATE_SEED", 3);
+    let seed = env_or("QUORATE_SEED", 3);
     let mut cluster = Cluster::start("flipped");
-    let crowd = Crowd::start(cluster.servers(), 4, seed);
-    within(RESUMES, || (crowd.acks() > 1_000).then_some(())).expect("many writes");
-    let books = crowd.finish();
+    let writers = WriterPool::start(cluster.servers(), 4, seed);
+    poll_until(RECOVERY_TIMEOUT, || (writers.acks() > 1_000).then_some(())).expect("many writes");
+    let histories = writers.finish();
     let victim = cluster.follower();
-    cluster.doing(format!("flipping a byte of node {victim} (QUORATE_SEED={seed})"));
+    cluster.set_step(format!("flipping a byte of node {victim} (QUORATE_SEED={seed})"));
     cluster.kill(&[victim]);
-    let sure = &books[0].sure;
-    let (key, (value, _)) = sure.iter().nth(sure.len() / 2).expect("many writes");
-    let (file, at) = find(&cluster.data_of(victim), value).expect("the value is in a segment");
-    let (sound, said) = inspect(&cluster, victim);
-    assert!(sound, "a log that was only killed counts as damaged:\n{said}");
-    flip(&file, at + 3);
-    let (sound, said) = inspect(&cluster, victim);
-    assert!(!sound && said.contains("UNKNOWN"), "`quorate log inspect` does not name the damage:\n{said}");
-    cluster.doing(format!("repairing {} at byte {at}, in {}", String::from_utf8_lossy(key), file.display()));
+    let acked = &histories[0].acked;
+    let (key, (value, _)) = acked.iter().nth(acked.len() / 2).expect("many writes");
+    let (file, offset) = find_bytes(&cluster.data_dir(victim), value).expect("the value is in a segment");
+    let (is_intact, text) = inspect(&cluster, victim);
+    assert!(is_intact, "a log that was only killed counts as damaged:\n{text}");
+    flip_bit(&file, offset + 3);
+    let (is_intact, text) = inspect(&cluster, victim);
+    assert!(
+        !is_intact && text.contains("UNKNOWN"),
+        "`quorate log inspect` does not name the damage:\n{text}"
+    );
+    cluster.set_step(format!(
+        "repairing {} at byte {offset}, in {}",
+        String::from_utf8_lossy(key),
+        file.display()
+    ));
     cluster.restart(victim);
     cluster.await_ready(&[victim]);
-    audit(&cluster.nodes(), &books);
+    audit(&cluster.nodes(), &histories);
     assert!(cluster.log_of(victim).contains("a peer's copy"), "the damage was never noticed");
-    let again = find(&cluster.data_of(victim), value);
-    assert_eq!(again, Some((file, at)), "the batch was not written back to where it belongs");
+    let repaired_at = find_bytes(&cluster.data_dir(victim), value);
+    assert_eq!(repaired_at, Some((file, offset)), "the batch was not written back to where it belongs");
 }
 
-/// Goal: a node with a full disk delays no other node, as a follower or as the leader, and returns when there is room.
+/// Goal: a follower or leader with a full disk delays no other node, and rejoins once space is freed.
 #[test]
 fn a_full_disk_stops_one_node_only() {
-    let seed = setting("QUORATE_SEED", 4);
+    let seed = env_or("QUORATE_SEED", 4);
     let mut cluster = Cluster::start("full");
-    let small = cluster.follower();
-    cluster.doing(format!("giving node {small} a small disk"));
-    cluster.kill(&[small]);
-    let Some(disk) = SmallDisk::under(&cluster.data_of(small), &cluster.dir.join("small.img")) else {
+    let victim = cluster.follower();
+    cluster.set_step(format!("giving node {victim} a small disk"));
+    cluster.kill(&[victim]);
+    let Some(disk) = SmallDisk::mount_over(&cluster.data_dir(victim), &cluster.dir.join("small.img")) else {
         return println!("skipped: mounting a small disk takes root and a loop device");
     };
     let ballast = disk.ballast();
     cluster.disk = Some(disk);
-    cluster.restart(small);
-    cluster.await_ready(&[small]);
-    let crowd = Crowd::start(cluster.servers(), 6, seed);
-    for leads in [false, true] {
+    cluster.restart(victim);
+    cluster.await_ready(&[victim]);
+    let writers = WriterPool::start(cluster.servers(), 6, seed);
+    for is_leader in [false, true] {
         // On a slow machine another node may be elected before the disk is full. Then this node fails as a follower, and the test
         // tries again.
-        let seen = (0..8).any(|_| {
-            let role = if leads { "leader" } else { "follower" };
-            cluster.doing(format!("filling the disk of node {small}, the {role} (QUORATE_SEED={seed})"));
-            let seen = fill(&cluster, small, &ballast, leads) == leads;
-            crowd.time_to_ack(RESUMES);
+        let has_expected_role = (0..8).any(|_| {
+            let role = if is_leader { "leader" } else { "follower" };
+            cluster.set_step(format!("filling the disk of node {victim}, the {role} (QUORATE_SEED={seed})"));
+            let has_expected_role = fill_disk(&cluster, victim, &ballast, is_leader) == is_leader;
+            writers.time_to_ack(RECOVERY_TIMEOUT);
             println!("the {role}'s disk is full, writes go on");
-            cluster.kill(&[small]);
-            ballast.drop_off();
-            cluster.restart(small);
-            cluster.await_ready(&[small]);
-            seen
+            cluster.kill(&[victim]);
+            ballast.remove();
+            cluster.restart(victim);
+            cluster.await_ready(&[victim]);
+            has_expected_role
         });
-        assert!(seen, "a leader whose log outgrows its disk makes way");
+        assert!(has_expected_role, "a leader whose log outgrows its disk makes way");
     }
-    cluster.doing("comparing nodes and books, with room on every disk");
-    audit(&cluster.nodes(), &crowd.finish());
+    cluster.set_step("comparing nodes and books, with room on every disk");
+    audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Goal: a member with a new disk has no vote until the log names that disk, and then it votes again.
+/// Goal: a member with a new disk cannot vote until the log records its new incarnation, and then votes again.
 #[test]
-fn a_replaced_disk_votes_again_once_the_log_names_it() {
-    let seed = setting("QUORATE_SEED", 5);
+fn a_replaced_disk_votes_again_once_the_log_records_it() {
+    let seed = env_or("QUORATE_SEED", 5);
     let mut cluster = Cluster::start("replaced");
-    let crowd = Crowd::start(cluster.servers(), 6, seed);
-    let (lost, leader) = (cluster.follower(), cluster.leader());
-    let member = |cluster: &Cluster, at: u64| {
-        let status = cluster.node(at).status()?;
-        status["members"].as_array()?.iter().find(|m| m["id"].as_u64() == Some(lost)).cloned()
+    let writers = WriterPool::start(cluster.servers(), 6, seed);
+    let (replaced, leader) = (cluster.follower(), cluster.leader());
+    let member = |cluster: &Cluster, node_id: u64| {
+        let status = cluster.node(node_id).status()?;
+        status["members"].as_array()?.iter().find(|m| m["id"].as_u64() == Some(replaced)).cloned()
     };
-    let before = within(RESUMES, || member(&cluster, leader)).expect("a member");
-    cluster.doing(format!("replacing the disk of node {lost}"));
-    cluster.kill(&[lost]);
-    std::fs::remove_dir_all(cluster.data_of(lost)).unwrap();
+    let before = poll_until(RECOVERY_TIMEOUT, || member(&cluster, leader)).expect("a member");
+    cluster.set_step(format!("replacing the disk of node {replaced}"));
+    cluster.kill(&[replaced]);
+    std::fs::remove_dir_all(cluster.data_dir(replaced)).unwrap();
     let mut command = Command::new(QUORATE);
-    command.args(["format", "--join", "--config"]).arg(cluster.dir.join(format!("node-{lost}.toml")));
+    command.args(["format", "--join", "--config"]).arg(cluster.dir.join(format!("node-{replaced}.toml")));
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let name =
-        said.split("this is its incarnation ").nth(1).expect("its name").lines().next().unwrap().to_owned();
-    cluster.restart(lost);
+    let incarnation =
+        text.split("this is its incarnation ").nth(1).expect("its name").lines().next().unwrap().to_owned();
+    cluster.restart(replaced);
     // Long enough for the others to receive messages from a node that wrongly considers itself a voter.
-    pause(1_000);
-    let after = within(RESUMES, || member(&cluster, leader)).expect("a member");
+    sleep_ms(1_000);
+    let after = poll_until(RECOVERY_TIMEOUT, || member(&cluster, leader)).expect("a member");
     assert_eq!(after, before, "the members are what they were");
-    crowd.time_to_ack(RESUMES);
+    writers.time_to_ack(RECOVERY_TIMEOUT);
 
     let address = before["address"].as_str().unwrap();
-    let asked = within(RESUMES, || {
-        cluster.post(cluster.leader(), &format!("/member/{lost}?address={address}&incarnation={name}"));
+    let promoted = poll_until(RECOVERY_TIMEOUT, || {
+        cluster.post(
+            cluster.leader(),
+            &format!("/member/{replaced}?address={address}&incarnation={incarnation}"),
+        );
         let member = member(&cluster, cluster.leader())?;
-        (member["role"] == "voter" && member["incarnation"] == name.as_str()).then_some(())
+        (member["role"] == "voter" && member["incarnation"] == incarnation.as_str()).then_some(())
     });
-    asked.expect("the new disk becomes the voter");
-    crowd.time_to_ack(RESUMES);
-    cluster.await_ready(&[lost]);
-    // Its vote counts: with another member down, the majority needs it.
-    cluster.doing("killing the leader, so that the new disk is needed");
-    let gone = cluster.leader();
-    cluster.kill(&[gone]);
-    crowd.time_to_ack(RESUMES);
-    cluster.restart(gone);
+    promoted.expect("the new disk becomes the voter");
+    writers.time_to_ack(RECOVERY_TIMEOUT);
+    cluster.await_ready(&[replaced]);
+    // Check that the new disk's vote counts. With another member down, a majority needs that vote.
+    cluster.set_step("killing the leader, so that the new disk is needed");
+    let killed = cluster.leader();
+    cluster.kill(&[killed]);
+    writers.time_to_ack(RECOVERY_TIMEOUT);
+    cluster.restart(killed);
     cluster.await_ready(&[1, 2, 3]);
-    audit(&cluster.nodes(), &crowd.finish());
+    audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Fills a node's disk and writes until the node reports that it is full. Returns true if it led and has handed leadership over.
-fn fill(cluster: &Cluster, small: u64, ballast: &Ballast, leads: bool) -> bool {
-    if leads {
-        // Refused while the node lags, since it has just returned.
-        let handed = within(RESUMES, || made_leader(cluster, small).then_some(()));
-        handed.expect("leadership is handed over");
+/// Fills a node's disk and writes until the node reports that the disk is full. Returns true if the node was the leader and
+/// transferred leadership.
+fn fill_disk(cluster: &Cluster, victim: u64, ballast: &Ballast, is_leader: bool) -> bool {
+    if is_leader {
+        // The node has just restarted, and the transfer is rejected until it has caught up.
+        let transferred = poll_until(RECOVERY_TIMEOUT, || ensure_leader(cluster, victim).then_some(()));
+        transferred.expect("leadership is handed over");
     }
-    let told = full_times(cluster, small);
-    ballast.load();
-    // The node first fills its existing segments, up to half a gigabyte: the other writers alone would take long.
-    let mut filler =
-        within(RESUMES, || Client::connect(Config::new(cluster.servers())).ok()).expect("a healthy cluster");
-    let full = within(5 * RESUMES, || {
+    let errors_before = disk_full_count(cluster, victim);
+    ballast.allocate();
+    // The node first fills its existing segments, up to half a gigabyte. Write large values to speed that up.
+    let mut filler = poll_until(RECOVERY_TIMEOUT, || Client::connect(Config::new(cluster.servers())).ok())
+        .expect("a healthy cluster");
+    let full = poll_until(5 * RECOVERY_TIMEOUT, || {
         let _ = filler.put(b"mark/filler", &[7; 200_000]);
-        // A snapshot may be the first to meet the full disk. Then the log uses its last segments, and the leader hands over after
-        // these.
-        let made_way = leads && cluster.log_of(small).contains("disk is full: transferring leadership");
-        let failed = full_times(cluster, small) > told && cluster.leader() != small;
-        (made_way || failed).then_some(made_way)
+        // A snapshot may hit the full disk first. The leader then transfers leadership only after the log has used up its last
+        // segments.
+        let has_stepped_down =
+            is_leader && cluster.log_of(victim).contains("disk is full: transferring leadership");
+        let failed = disk_full_count(cluster, victim) > errors_before && cluster.leader() != victim;
+        (has_stepped_down || failed).then_some(has_stepped_down)
     });
     full.expect("its log outgrows its disk")
 }
 
-/// Returns whether a node leads; if not, leadership is transferred to it.
-fn made_leader(cluster: &Cluster, id: u64) -> bool {
-    let leads = cluster.leader() == id;
-    if !leads {
+/// Returns whether the node is the leader. If it is not, requests a leadership transfer to it.
+fn ensure_leader(cluster: &Cluster, id: u64) -> bool {
+    let is_leader = cluster.leader() == id;
+    if !is_leader {
         cluster.transfer_to(id);
-        pause(200);
+        sleep_ms(200);
     }
-    leads
+    is_leader
 }
 
-/// A follower fails when it cannot append any more. A leader drops the snapshot that would make room, hands leadership over, and
-/// then fails as a follower.
-fn full_times(cluster: &Cluster, id: u64) -> usize {
+/// Counts the disk-full errors in a node's output. A follower fails when it cannot append. A leader abandons the snapshot that
+/// would free space, transfers leadership, and then fails as a follower.
+fn disk_full_count(cluster: &Cluster, id: u64) -> usize {
     cluster.log_of(id).matches("No space left on device").count()
 }
 
 /// Whether `quorate log inspect` finds a stopped node's log intact, and its output.
 fn inspect(cluster: &Cluster, id: u64) -> (bool, String) {
     let mut command = Command::new(QUORATE);
-    let output = command.args(["log", "inspect"]).arg(cluster.data_of(id)).output().unwrap();
+    let output = command.args(["log", "inspect"]).arg(cluster.data_dir(id)).output().unwrap();
     (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Finds the file and offset of some bytes in a data directory.
-fn find(dir: &Path, bytes: &[u8]) -> Option<(PathBuf, usize)> {
+fn find_bytes(dir: &Path, bytes: &[u8]) -> Option<(PathBuf, usize)> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|path| path.is_file()).find_map(|path| {
-        let held = std::fs::read(&path).unwrap();
-        let finder = |at: &usize| held[*at..].starts_with(bytes);
-        let first = (0..held.len()).filter(|at| held[*at] == bytes[0]).find(finder);
-        first.map(|at| (path, at))
+        let contents = std::fs::read(&path).unwrap();
+        let matches_at = |offset: &usize| contents[*offset..].starts_with(bytes);
+        let first = (0..contents.len()).filter(|offset| contents[*offset] == bytes[0]).find(matches_at);
+        first.map(|offset| (path, offset))
     })
 }
 
-fn flip(file: &Path, at: usize) {
+fn flip_bit(file: &Path, offset: usize) {
     use std::os::unix::fs::FileExt;
     let file = std::fs::File::options().read(true).write(true).open(file).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at as u64).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], at as u64).unwrap();
+    file.read_exact_at(&mut byte, offset as u64).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x10], offset as u64).unwrap();
     file.sync_all().unwrap();
 }

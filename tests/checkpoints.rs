@@ -1,5 +1,5 @@
-//! A state that is large enough to be served before all of it is read: kills, damaged pages, backups, a small memory
-//! budget, and a member that was away.
+//! Tests with a state large enough that a node serves clients before it has loaded all leaves. They cover kills, damaged pages,
+//! backups, a small memory budget, and a lagging member.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
@@ -12,14 +12,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Config};
-use support::cluster::{Cluster, QUORATE, ask_for_bytes, get, signal};
+use support::cluster::{Cluster, QUORATE, get, request_bytes, signal};
 use support::digests::admin_json;
+use support::poll_until;
 use support::ports::free_port;
-use support::within;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Together a little more than `CheckpointLimits::large`.
+/// Enough keys to slightly exceed `CheckpointLimits::large_state_bytes`.
 const KEYS: u32 = 560;
 
 fn value(key: u32, round: u8) -> Vec<u8> {
@@ -30,11 +30,11 @@ fn write(client: &mut Client, keys: impl Iterator<Item = u32>, round: u8) {
     keys.for_each(|key| _ = client.put(&key.to_be_bytes(), &value(key, round)).unwrap());
 }
 
-/// Keys below `rewritten` are of the second round.
+/// Verifies all values. Keys below `rewritten` must have their value from the second round.
 fn check(client: &mut Client, rewritten: u32) {
     for key in 0..KEYS {
-        let found = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
-        assert!(found.value == value(key, u8::from(key < rewritten)), "key {key}");
+        let stored = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
+        assert!(stored.value == value(key, u8::from(key < rewritten)), "key {key}");
     }
 }
 
@@ -45,31 +45,31 @@ fn counter(admin: SocketAddr, name: &str) -> u64 {
 }
 
 /// Makes a checkpoint, and waits until the node at `admin` has it.
-fn save(leader: SocketAddr, admin: SocketAddr) {
+fn make_checkpoint(leader: SocketAddr, admin: SocketAddr) {
     let index = admin_json(leader, "POST", "/snapshot")["index"].as_u64();
-    within(PATIENCE, || (admin_json(admin, "GET", "/status")["snapshot"].as_u64() >= index).then_some(()))
+    poll_until(TIMEOUT, || (admin_json(admin, "GET", "/status")["snapshot"].as_u64() >= index).then_some(()))
         .expect("a checkpoint");
 }
 
 /// Damages a leaf from the first checkpoint, which all later ones share.
-fn rot(data: &Path) {
+fn corrupt_leaf(data: &Path) {
     let file = File::options().write(true).open(data.join("pages-00000")).unwrap();
     file.write_all_at(b"rot", 100 << 20).unwrap();
 }
 
 /// Damages every copy of one value. After many small checkpoints, a fixed offset may hold a copy that is no longer used.
-fn rot_value(data: &Path, key: u32) {
+fn corrupt_value(data: &Path, key: u32) {
     let file = File::options().read(true).write(true).open(data.join("pages-00000")).unwrap();
-    let (wanted, mut bytes) = (&value(key, 0)[..32], [0; 64]);
-    for at in (0..file.metadata().unwrap().len()).step_by(64 << 10) {
-        file.read_exact_at(&mut bytes, at).unwrap();
-        if let Some(start) = bytes.windows(wanted.len()).position(|found| found == wanted) {
-            file.write_all_at(b"rot", at + start as u64).unwrap();
+    let (needle, mut bytes) = (&value(key, 0)[..32], [0; 64]);
+    for offset in (0..file.metadata().unwrap().len()).step_by(64 << 10) {
+        file.read_exact_at(&mut bytes, offset).unwrap();
+        if let Some(start) = bytes.windows(needle.len()).position(|stored| stored == needle) {
+            file.write_all_at(b"rot", offset + start as u64).unwrap();
         }
     }
 }
 
-fn tool(args: &[&str]) -> (bool, String) {
+fn run_tool(args: &[&str]) -> (bool, String) {
     let output = Command::new(QUORATE).args(args).output().unwrap();
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
@@ -96,7 +96,7 @@ impl Server {
 
     fn start(data: &Path, flags: &[&str]) -> (Server, Client) {
         let server = Server::spawn(data, flags);
-        within(PATIENCE, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()))
+        poll_until(TIMEOUT, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()))
             .expect("the node is ready");
         let client = Client::connect(Config::new([server.native.clone()])).unwrap();
         (server, client)
@@ -110,16 +110,16 @@ impl Drop for Server {
 }
 
 #[test]
-fn a_lone_node_writes_what_has_changed_and_names_a_damaged_page() {
+fn single_node_checkpoints_incrementally_and_reports_damage() {
     let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-    let (data, saved) = (dir.path().join("node"), dir.path().join("saved"));
-    assert!(tool(&["format", "--data", data.to_str().unwrap()]).0);
+    let (data, snapshot) = (dir.path().join("node"), dir.path().join("saved"));
+    assert!(run_tool(&["format", "--data", data.to_str().unwrap()]).0);
     let (server, mut client) = Server::start(&data, &[]);
     write(&mut client, 0..KEYS, 0);
-    save(server.admin, server.admin);
+    make_checkpoint(server.admin, server.admin);
     let before = counter(server.admin, "written_bytes");
     write(&mut client, 0..10, 1);
-    save(server.admin, server.admin);
+    make_checkpoint(server.admin, server.admin);
     let written = counter(server.admin, "written_bytes") - before;
     assert!((10 << 20..12 << 20).contains(&written), "ten values and their history took {written} bytes");
     assert!(get(server.admin, "/metrics").contains("quorate_checkpoint_completed_total"));
@@ -131,24 +131,24 @@ fn a_lone_node_writes_what_has_changed_and_names_a_damaged_page() {
     check(&mut client, 20);
     assert_eq!((counter(server.admin, "missing_leaves"), counter(server.admin, "blocking_reads")), (0, 0));
 
-    // A stop leaves nothing to replay, and the directory alone yields a snapshot.
+    // A clean shutdown leaves nothing to replay, and a snapshot can be built from the data directory alone.
     signal(server.child.id() as i32, libc::SIGTERM);
     assert!(server.child.wait().unwrap().success());
-    let (data_text, saved_text) = (data.to_str().unwrap(), saved.to_str().unwrap());
-    let (is_done, said) = tool(&["snapshot", "replay", "--log", data_text, "--to", saved_text]);
-    assert!(is_done && said.contains(", 0 batches after"), "{said}");
+    let (data_text, saved_text) = (data.to_str().unwrap(), snapshot.to_str().unwrap());
+    let (succeeded, output) = run_tool(&["snapshot", "replay", "--log", data_text, "--to", saved_text]);
+    assert!(succeeded && output.contains(", 0 batches after"), "{output}");
     assert!(
-        tool(&["snapshot", "verify", saved_text]).0
-            && fs::metadata(&saved).unwrap().len() > u64::from(KEYS) << 19
+        run_tool(&["snapshot", "verify", saved_text]).0
+            && fs::metadata(&snapshot).unwrap().len() > u64::from(KEYS) << 19
     );
 
-    restore_into_small_memory(&saved, &dir.path().join("small"));
+    restore_into_small_memory(&snapshot, &dir.path().join("small"));
 
-    rot(&data);
-    let (is_sound, said) = tool(&["log", "inspect", data_text]);
-    assert!(!is_sound && said.contains("fails its checksum"), "{said}");
+    corrupt_leaf(&data);
+    let (is_intact, output) = run_tool(&["log", "inspect", data_text]);
+    assert!(!is_intact && output.contains("fails its checksum"), "{output}");
     let (mut server, mut client) = Server::start(&data, &[]);
-    within(PATIENCE, || (counter(server.admin, "damaged_leaves") == 1).then_some(()))
+    poll_until(TIMEOUT, || (counter(server.admin, "damaged_leaves") == 1).then_some(()))
         .expect("the damage is found");
     assert!(
         admin_json(server.admin, "GET", "/status")["damaged"][0]
@@ -156,27 +156,27 @@ fn a_lone_node_writes_what_has_changed_and_names_a_damaged_page() {
             .unwrap()
             .starts_with("pages-00000 at offset 104")
     );
-    // The node serves the other keys. It gives up when a client needs the damaged one.
+    // The node serves the other keys, and exits when a client needs the damaged key.
     let served = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
     assert!((150..250).contains(&served), "{served}");
-    assert!(!within(PATIENCE, || server.child.try_wait().unwrap()).expect("the node stops").success());
+    assert!(!poll_until(TIMEOUT, || server.child.try_wait().unwrap()).expect("the node stops").success());
     let log = fs::read_to_string(data.with_extension("log")).unwrap();
     assert!(log.contains("starting again") && log.contains("restore a backup"), "{log}");
 }
 
-/// The state is twice as large as the budget.
-fn restore_into_small_memory(saved: &Path, data: &Path) {
+/// Restores the snapshot and serves it with a memory budget of half the state's size.
+fn restore_into_small_memory(snapshot: &Path, data: &Path) {
     let flags = ["--memory", "140M"];
-    let (is_done, said) = tool(
-        &[&["snapshot", "restore", saved.to_str().unwrap(), "--data", data.to_str().unwrap()], &flags[..]]
+    let (succeeded, output) = run_tool(
+        &[&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", data.to_str().unwrap()], &flags[..]]
             .concat(),
     );
-    assert!(is_done, "{said}");
+    assert!(succeeded, "{output}");
     for rewritten in [20, KEYS] {
         let (server, mut client) = Server::start(data, &flags);
         check(&mut client, rewritten);
         write(&mut client, 20..KEYS, 1);
-        assert!(ask_for_bytes(server.admin, "GET", "/snapshot").len() > (KEYS as usize) << 19);
+        assert!(request_bytes(server.admin, "GET", "/snapshot").len() > (KEYS as usize) << 19);
         assert!(counter(server.admin, "missing_leaves") > u64::from(KEYS) / 2);
         let status = fs::read_to_string(format!("/proc/{}/status", server.child.id())).unwrap();
         let peak = status
@@ -187,33 +187,33 @@ fn restore_into_small_memory(saved: &Path, data: &Path) {
 }
 
 #[test]
-fn a_member_gets_a_damaged_leaf_and_the_changes_that_it_has_missed_from_a_peer() {
+fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     let cluster = Cluster::start_with("checkpoints", &["--disk", "4500M", "--memory", "200M"]);
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let admin = |id| cluster.node(id).admin;
     let connect = |id| Client::connect(Config::new([cluster.node(id).native])).unwrap();
     write(&mut connect(leader), 0..KEYS, 0);
-    save(admin(leader), admin(follower));
+    make_checkpoint(admin(leader), admin(follower));
     cluster.kill(&[follower]);
-    rot_value(&cluster.data_of(follower), 200);
+    corrupt_value(&cluster.data_dir(follower), 200);
     cluster.restart(follower);
     cluster.await_ready(&[follower]);
-    // A backup is the first to meet the damage, and waits for the repair.
-    assert!(ask_for_bytes(admin(follower), "GET", "/snapshot").len() > (KEYS as usize) << 19);
+    // The backup hits the damaged leaf first, and waits for the repair.
+    assert!(request_bytes(admin(follower), "GET", "/snapshot").len() > (KEYS as usize) << 19);
     assert_eq!(counter(admin(follower), "repaired_leaves"), 1, "{}", cluster.log_of(follower));
     check(&mut connect(follower), 0);
 
     write(&mut connect(leader), 0..1, 1);
-    save(admin(leader), admin(follower));
+    make_checkpoint(admin(leader), admin(follower));
     let last = admin_json(admin(follower), "GET", "/status")["last"].as_u64();
     cluster.kill(&[follower]);
     while admin_json(admin(leader), "GET", "/status")["base"].as_u64() <= last {
-        write(&mut connect(leader), (0..80).map(|nth| nth % 20), 1);
-        save(admin(leader), admin(leader));
+        write(&mut connect(leader), (0..80).map(|index| index % 20), 1);
+        make_checkpoint(admin(leader), admin(leader));
     }
     cluster.restart(follower);
     let has_fetched = || get(admin(follower), "/metrics").contains("\nquorate_installs 1\n").then_some(());
-    within(PATIENCE, has_fetched).unwrap_or_else(|| panic!("{}", cluster.log_of(follower)));
+    poll_until(TIMEOUT, has_fetched).unwrap_or_else(|| panic!("{}", cluster.log_of(follower)));
     let received = counter(admin(follower), "received_bytes");
     assert!(received < 50 << 20, "twenty values and the history took {received} bytes");
     check(&mut connect(follower), 20);

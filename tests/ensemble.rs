@@ -1,4 +1,4 @@
-//! ZooKeeper's own files on real processes: an ensemble's `zoo.cfg` and `myid`, and nothing else.
+//! Tests of real processes that are configured only by ZooKeeper's `zoo.cfg` and `myid` files.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
@@ -11,25 +11,25 @@ use std::time::Duration;
 
 use quorate_realms::tree::jute::Write as _;
 use support::cluster::QUORATE;
-use support::keeper::{Keeper, data_of};
+use support::poll_until;
 use support::ports::free_port;
-use support::within;
+use support::zk_client::{ZkClient, data_of};
 
 /// Long enough for a slow machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The digest of `super:test`, as in ZooKeeper's own manual.
-const SUPER: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
+const SUPER_DIGEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 
 const RECONFIG: i32 = 16;
 const AUTH: i32 = 100;
 
-/// A server's directory with its two files, and its process. Both are removed after the test.
+/// A server's directory, with `zoo.cfg` and `myid`, and its process. The process is killed on drop.
 struct Server {
     dir: PathBuf,
     id: u8,
-    clients: SocketAddr,
-    peers: SocketAddr,
+    client_addr: SocketAddr,
+    peer_addr: SocketAddr,
     process: Option<Child>,
 }
 
@@ -54,33 +54,40 @@ impl Server {
         let dir = root.join(format!("zk-{id}"));
         std::fs::create_dir_all(dir.join("data")).unwrap();
         std::fs::write(dir.join("data/myid"), format!("{id}\n")).unwrap();
-        Server { dir, id, clients: free_port(), peers: free_port(), process: None }
+        Server { dir, id, client_addr: free_port(), peer_addr: free_port(), process: None }
     }
 
-    /// `role`: what follows the ports.
-    fn line(&self, role: &str) -> String {
-        let Server { id, peers, clients, .. } = self;
-        format!("server.{id}={}:{}:{}{role};{}", peers.ip(), peers.port(), peers.port() + 1, clients.port())
+    /// This server's line in `zoo.cfg`. `role` is the suffix after the peer ports, such as ":observer".
+    fn config_line(&self, role: &str) -> String {
+        let Server { id, peer_addr, client_addr, .. } = self;
+        format!(
+            "server.{id}={}:{}:{}{role};{}",
+            peer_addr.ip(),
+            peer_addr.port(),
+            peer_addr.port() + 1,
+            client_addr.port()
+        )
     }
 
     fn configure(&self, servers: &[String]) {
         let text = format!(
             "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={}\nclientPort={}\nclientPortAddress={}\n\
-             reconfigEnabled=true\nDigestAuthenticationProvider.superDigest={SUPER}\n4lw.commands.whitelist=*\n{}\n",
+             reconfigEnabled=true\nDigestAuthenticationProvider.superDigest={SUPER_DIGEST}\n4lw.commands.whitelist=*\n{}\n",
             self.dir.join("data").display(),
-            self.clients.port(),
-            self.clients.ip(),
+            self.client_addr.port(),
+            self.client_addr.ip(),
             servers.join("\n")
         );
         std::fs::write(self.dir.join("zoo.cfg"), text).unwrap();
     }
 
     /// Formats the directory, from the configuration file only.
-    fn format(&self, more: &[&str]) {
+    fn format(&self, extra_args: &[&str]) {
         let mut command = Command::new(QUORATE);
-        let done = command.arg("format").args(more).arg("--zoo-cfg").arg(self.dir.join("zoo.cfg")).output();
-        let done = done.unwrap();
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        let output =
+            command.arg("format").args(extra_args).arg("--zoo-cfg").arg(self.dir.join("zoo.cfg")).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
     fn start(&mut self) {
@@ -90,28 +97,28 @@ impl Server {
         self.process = Some(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap());
     }
 
-    fn connect(&self) -> Keeper {
-        within(PATIENCE, || Keeper::connect(self.clients)).expect("a server that takes clients")
+    fn connect(&self) -> ZkClient {
+        poll_until(TIMEOUT, || ZkClient::connect(self.client_addr)).expect("a server that takes clients")
     }
 
     /// Waits until the data at this path meets the condition, and returns it.
-    fn await_data(&self, path: &str, is_it: impl Fn(&str) -> bool) -> String {
-        let mut seen = None;
-        within(PATIENCE, || {
-            seen = Keeper::connect(self.clients)?.get(path, false);
-            seen.clone()?.ok().filter(|text| is_it(text))
+    fn await_data(&self, path: &str, predicate: impl Fn(&str) -> bool) -> String {
+        let mut last_result = None;
+        poll_until(TIMEOUT, || {
+            last_result = ZkClient::connect(self.client_addr)?.get(path, false);
+            last_result.clone()?.ok().filter(|text| predicate(text))
         })
-        .unwrap_or_else(|| panic!("server {} shows {path} as {seen:?}", self.id))
+        .unwrap_or_else(|| panic!("server {} shows {path} as {last_result:?}", self.id))
     }
 }
 
-fn scratch() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
 }
 
 /// Changes the members as the super user, and returns the resulting configuration. A change of leader disconnects clients, so the
 /// request is repeated.
-fn reconfig(at: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
+fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
     let mut auth = Vec::new();
     auth.put_i32(0);
     auth.put_bytes(b"digest");
@@ -121,22 +128,22 @@ fn reconfig(at: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
     record.put_bytes(leaving.as_bytes());
     record.put_nullable(None);
     record.put_i64(-1);
-    let answer = within(PATIENCE, || {
-        let mut client = Keeper::connect(at.clients)?;
+    let response = poll_until(TIMEOUT, || {
+        let mut client = ZkClient::connect(server.client_addr)?;
         assert_eq!(client.call(AUTH, &auth)?.0, 0);
         client.call(RECONFIG, &record)
     });
-    let (error, body) = answer.expect("an answer");
+    let (error, body) = response.expect("an answer");
     if error == 0 { Ok(data_of(&body)) } else { Err(error) }
 }
 
 /// Goal: to replace ZooKeeper in an ensemble, it is enough to start this program on the same files, observers included.
 #[test]
 fn the_files_of_an_ensemble_start_a_cluster() {
-    let root = scratch();
+    let root = temp_dir();
     let mut servers: Vec<Server> = (1..=4).map(|id| Server::new(root.path(), id)).collect();
     let role = |id: u8| if id == 4 { ":observer" } else { ":participant" };
-    let lines: Vec<String> = servers.iter().map(|server| server.line(role(server.id))).collect();
+    let lines: Vec<String> = servers.iter().map(|server| server.config_line(role(server.id))).collect();
     for server in &mut servers {
         server.configure(&lines);
         server.format(&[]);
@@ -146,28 +153,30 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     for server in &servers {
         server.await_data("/a", |text| text == "1");
     }
-    let shown = servers[3].await_data("/zookeeper/config", |text| text.matches(';').count() == 4);
+    let config_text = servers[3].await_data("/zookeeper/config", |text| text.matches(';').count() == 4);
     assert!(
-        shown.contains("server.4=") && shown.contains(":observer;") && shown.contains("\nversion="),
-        "{shown}"
+        config_text.contains("server.4=")
+            && config_text.contains(":observer;")
+            && config_text.contains("\nversion="),
+        "{config_text}"
     );
     // An observer forwards writes.
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     servers[1].await_data("/b", |text| text == "2");
-    // After a restart, a server knows its cluster, even if its file now names other servers.
-    let mut gone = servers.remove(2);
-    drop(gone.process.take().map(|mut process| (process.kill(), process.wait())));
-    gone.configure(&lines[..3]);
-    gone.start();
-    gone.await_data("/b", |text| text == "2");
+    // After a restart, a server uses its stored membership, even if `zoo.cfg` now lists other servers.
+    let mut restarted = servers.remove(2);
+    drop(restarted.process.take().map(|mut process| (process.kill(), process.wait())));
+    restarted.configure(&lines[..3]);
+    restarted.start();
+    restarted.await_data("/b", |text| text == "2");
 }
 
 /// Goal: `reconfig` grows and shrinks the ensemble, and clients that watch the configuration are notified.
 #[test]
 fn reconfig_adds_and_removes_members() {
-    let root = scratch();
+    let root = temp_dir();
     let mut servers: Vec<Server> = (1..=4).map(|id| Server::new(root.path(), id)).collect();
-    let lines: Vec<String> = servers.iter().map(|server| server.line("")).collect();
+    let lines: Vec<String> = servers.iter().map(|server| server.config_line("")).collect();
     for server in &mut servers[..3] {
         server.configure(&lines[..3]);
         server.format(&[]);
@@ -180,15 +189,15 @@ fn reconfig_adds_and_removes_members() {
     servers[3].configure(&lines);
     servers[3].format(&["--join"]);
     servers[3].start();
-    let shown = reconfig(&servers[0], &lines[3], "").unwrap();
-    assert!(shown.contains("server.4=") && !shown.contains("observer"), "{shown}");
+    let config_text = reconfig(&servers[0], &lines[3], "").unwrap();
+    assert!(config_text.contains("server.4=") && !config_text.contains("observer"), "{config_text}");
     assert_eq!(servers[0].connect().create("/a", "1"), Some(0));
     servers[3].await_data("/a", |text| text == "1");
     watcher.get("/zookeeper/config", false);
     assert_eq!(watcher.events, [(3, "/zookeeper/config".to_owned())]);
 
-    let shown = reconfig(&servers[3], "", "1").unwrap();
-    assert!(!shown.contains("server.1=") && shown.contains("server.4="), "{shown}");
+    let config_text = reconfig(&servers[3], "", "1").unwrap();
+    assert!(!config_text.contains("server.1=") && config_text.contains("server.4="), "{config_text}");
     assert_eq!(reconfig(&servers[3], "", "2,3"), Err(-8), "two voters are the least");
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     let mut record = Vec::new();
@@ -196,9 +205,9 @@ fn reconfig_adds_and_removes_members() {
     record.put_bytes(b"2");
     record.put_nullable(None);
     record.put_i64(-1);
-    let refused = servers[3].connect().call(RECONFIG, &record);
+    let rejected = servers[3].connect().call(RECONFIG, &record);
     assert_eq!(
-        refused.map(|(error, _)| error),
+        rejected.map(|(error, _)| error),
         Some(-102),
         "the configuration is read-only for ordinary clients"
     );

@@ -1,4 +1,4 @@
-//! The commands for keys, as scripts use them: their output and their exit statuses.
+//! Tests the output and exit statuses of the key-value CLI commands, on which scripts rely.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
@@ -9,23 +9,23 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use support::cluster::{Cluster, QUORATE};
-use support::within;
+use support::poll_until;
 
 struct Shell(PathBuf);
 
 impl Shell {
-    /// The arguments before ` -- ` are quorate's, those after it are a shell command.
+    /// Builds a `quorate` command. In `line`, any text after ` -- ` is a script for `sh -c`.
     fn command(&self, line: &str) -> Command {
-        let (own, rest) = line.split_once(" -- ").unwrap_or((line, ""));
+        let (args, script) = line.split_once(" -- ").unwrap_or((line, ""));
         let mut command = Command::new(QUORATE);
         command
-            .args(own.split(' '))
+            .args(args.split(' '))
             .arg("--cluster")
             .arg(&self.0)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        if !rest.is_empty() {
-            command.args(["--", "sh", "-c", rest]);
+        if !script.is_empty() {
+            command.args(["--", "sh", "-c", script]);
         }
         command
     }
@@ -36,15 +36,15 @@ impl Shell {
         child
     }
 
-    /// The output and the exit status.
-    fn says(&self, line: &str, input: &str) -> (String, i32) {
+    /// Runs a command and returns its output and exit status.
+    fn run(&self, line: &str, input: &str) -> (String, i32) {
         let Output { status, stdout, stderr } = self.start(line, input).wait_with_output().unwrap();
         let text = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
         (text.trim_end().to_owned(), status.code().unwrap())
     }
 
     fn check(&self, line: &str, input: &str, text: &str, status: i32) {
-        assert_eq!(self.says(line, input), (text.to_owned(), status), "{line}");
+        assert_eq!(self.run(line, input), (text.to_owned(), status), "{line}");
     }
 }
 
@@ -62,18 +62,18 @@ fn key_commands_work_from_a_shell() {
     shell.check("put dir/c 2", "", "", 0);
     shell.check("del dir/c", "", "", 0);
     shell.check("del dir/c", "", "", 3);
-    let seen = String::from_utf8(watch.wait_with_output().unwrap().stdout).unwrap();
-    assert_eq!(seen, "put\tdir/b\tfrom standard input\nput\tdir/c\t2\ndel\tdir/c\n");
+    let events = String::from_utf8(watch.wait_with_output().unwrap().stdout).unwrap();
+    assert_eq!(events, "put\tdir/b\tfrom standard input\nput\tdir/c\t2\ndel\tdir/c\n");
 
     let swap =
         r#"{"if":[{"key":"a","value":"one"}],"then":[{"put":"a","value":"two"}],"else":[{"get":"a"}]}"#;
-    assert_eq!(shell.says("txn", swap).1, 0);
-    let (found, status) = shell.says("txn", swap);
-    assert!(status == 3 && found.contains(r#""value":"two""#), "{found}");
+    assert_eq!(shell.run("txn", swap).1, 0);
+    let (output, status) = shell.run("txn", swap);
+    assert!(status == 3 && output.contains(r#""value":"two""#), "{output}");
 
-    let (lease, _) = shell.says("lease grant 60", "");
+    let (lease, _) = shell.run("lease grant 60", "");
     shell.check(&format!("put mortal x --lease {lease}"), "", "", 0);
-    assert!(shell.says(&format!("lease show {lease}"), "").0.ends_with("\nmortal"));
+    assert!(shell.run(&format!("lease show {lease}"), "").0.ends_with("\nmortal"));
     shell.check(&format!("lease revoke {lease}"), "", "", 0);
     shell.check("get mortal", "", "", 3);
 }
@@ -82,20 +82,21 @@ fn key_commands_work_from_a_shell() {
 fn a_lock_has_one_holder() {
     let cluster = Cluster::start("lock");
     let shell = Shell(cluster.dir.join("cluster.json"));
-    let marks = cluster.dir.join("marks");
+    let marker = cluster.dir.join("marks");
     // A lock holder fails if it finds another holder's marker.
-    let work = format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marks.display());
-    let all: Vec<Child> = (0..4).map(|_| shell.start(&format!("lock job -- {work}"), "")).collect();
-    for one in all {
-        assert_eq!(one.wait_with_output().unwrap().status.code(), Some(7));
+    let script = format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marker.display());
+    let children: Vec<Child> = (0..4).map(|_| shell.start(&format!("lock job -- {script}"), "")).collect();
+    for child in children {
+        assert_eq!(child.wait_with_output().unwrap().status.code(), Some(7));
     }
 
-    // If a holder dies, its lock lasts for the time to live, and no longer.
-    let mut dead = shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marks.display()), "");
-    within(Duration::from_secs(60), || marks.exists().then_some(())).expect("it has the lock");
-    let killed = Instant::now();
-    dead.kill().unwrap();
-    dead.wait().unwrap();
+    // If a holder dies, its lock is released when the TTL expires.
+    let mut holder =
+        shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marker.display()), "");
+    poll_until(Duration::from_secs(60), || marker.exists().then_some(())).expect("it has the lock");
+    let killed_at = Instant::now();
+    holder.kill().unwrap();
+    holder.wait().unwrap();
     shell.check("lock job -- true", "", "", 0);
-    assert!(killed.elapsed() > Duration::from_millis(1500), "after {:?}", killed.elapsed());
+    assert!(killed_at.elapsed() > Duration::from_millis(1500), "after {:?}", killed_at.elapsed());
 }

@@ -1,6 +1,7 @@
-//! Data directories of every release, opened by this build: `tests/old/VERSION.tar.gz` holds one node's directory, a small one.
+//! Tests that this build opens the data directories of every release. `tests/old/VERSION.tar.gz` holds a small directory of one
+//! node.
 //!
-//! To add one for a new release: `QUORATE_KEEP=0.3.0 cargo test --release --test old -- --ignored`, then add the release and its
+//! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test old -- --ignored`. Then add the release and its
 //! commit to `tests/old/releases`.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
@@ -11,15 +12,15 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Config, Grant, Op, Put, Range, Session};
-use quorate_realms::machine::FEATURE;
+use quorate_realms::machine::FEATURE_LEVEL;
 use support::cluster::{QUORATE, get};
-use support::keeper::Keeper;
+use support::poll_until;
 use support::ports::free_port;
-use support::within;
+use support::zk_client::ZkClient;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The contents of the directory, in the order of writing. The snapshot is taken in the middle.
+/// The number of keys in an archived directory. `fill` writes each key twice, with a snapshot between the two rounds.
 const KEYS: u64 = 300;
 const LEASE: u64 = 77;
 
@@ -27,7 +28,7 @@ fn value(key: u64, round: u64) -> Vec<u8> {
     format!("value {key} of round {round} ").repeat(1 + key as usize % 7).into_bytes()
 }
 
-/// One node on a directory.
+/// A single-node server process.
 struct Server {
     child: Child,
     native: String,
@@ -48,14 +49,14 @@ impl Server {
         let child = command.arg(data).args(flags).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         let server = Server { child, native, zk, admin: admin.parse().unwrap() };
         let ready =
-            within(PATIENCE, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()));
+            poll_until(TIMEOUT, || get(server.admin, "/readyz").starts_with("HTTP/1.1 200 ").then_some(()));
         ready.expect("a node alone is soon ready");
         server
     }
 
     fn level(&self) -> Option<u64> {
-        let answer = get(self.admin, "/status");
-        serde_json::from_str::<serde_json::Value>(answer.split_once("\r\n\r\n")?.1).ok()?["level"].as_u64()
+        let response = get(self.admin, "/status");
+        serde_json::from_str::<serde_json::Value>(response.split_once("\r\n\r\n")?.1).ok()?["level"].as_u64()
     }
 
     fn client(&self) -> Client {
@@ -68,8 +69,8 @@ impl Server {
         assert!(self.child.wait().unwrap().success());
     }
 
-    fn keeper(&self) -> Keeper {
-        Keeper::connect(self.zk.parse().unwrap()).expect("a node that is ready")
+    fn zk_client(&self) -> ZkClient {
+        ZkClient::connect(self.zk.parse().unwrap()).expect("a node that is ready")
     }
 }
 
@@ -92,13 +93,13 @@ fn fill(server: &Server) {
         if round == 0 {
             client.compact(KEYS / 2).unwrap();
             // The log continues after this snapshot.
-            let saved = scratch().path().join("saved");
-            std::fs::create_dir_all(saved.parent().unwrap()).unwrap();
-            let save = ["snapshot", "save", saved.to_str().unwrap(), "--admin", &server.admin.to_string()];
-            let done = Command::new(QUORATE).args(save).output().unwrap();
-            assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-            std::fs::remove_dir_all(saved.parent().unwrap()).unwrap();
-            let mut exact = Client::connect(
+            let snapshot = temp_dir().path().join("saved");
+            std::fs::create_dir_all(snapshot.parent().unwrap()).unwrap();
+            let save = ["snapshot", "save", snapshot.to_str().unwrap(), "--admin", &server.admin.to_string()];
+            let output = Command::new(QUORATE).args(save).output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            std::fs::remove_dir_all(snapshot.parent().unwrap()).unwrap();
+            let mut session_client = Client::connect(
                 Config::new([server.native.clone()])
                     .exactly_once(Session { window: 4, ttl: Duration::from_secs(80_000) }),
             )
@@ -106,28 +107,29 @@ fn fill(server: &Server) {
             let ops: Vec<Op> = (0..50u64)
                 .map(|key| Op::Put(Put { key: format!("exact/{key}").into_bytes(), ..Put::default() }))
                 .collect();
-            exact.batch(&ops).unwrap();
+            session_client.batch(&ops).unwrap();
         }
     }
     client.delete(b"key/0007").unwrap();
-    assert_eq!(server.keeper().create("/old", "a znode"), Some(0));
+    assert_eq!(server.zk_client().create("/old", "a znode"), Some(0));
 }
 
 fn check(server: &Server) {
     let mut client = server.client();
-    let all =
+    let result =
         client.range(Range { key: b"key/".to_vec(), end: b"key0".to_vec(), ..Range::default() }).unwrap();
-    assert_eq!(all.kvs.len() as u64, KEYS - 1);
-    for kv in &all.kvs {
+    assert_eq!(result.kvs.len() as u64, KEYS - 1);
+    for kv in &result.kvs {
         let key: u64 = String::from_utf8_lossy(&kv.key[4..]).parse().unwrap();
         assert!(kv.value == value(key, 1) && kv.version == 2 && key != 7, "key {key}: {kv:?}");
     }
-    // The history is there, too.
-    let before = client.get(b"key/0007").unwrap();
-    assert!(before.is_none());
-    let revision = all.kvs[7].modified - 1;
-    let past = client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
-    assert_eq!(past.kvs[0].value, value(7, 1));
+    // The history must have been preserved too.
+    let deleted = client.get(b"key/0007").unwrap();
+    assert!(deleted.is_none());
+    let revision = result.kvs[7].modified - 1;
+    let old_version =
+        client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
+    assert_eq!(old_version.kvs[0].value, value(7, 1));
     assert!(client.lease(LEASE, true).unwrap().keys.contains(&b"key/0005".to_vec()));
     assert_eq!(
         client
@@ -137,23 +139,22 @@ fn check(server: &Server) {
             .len(),
         50
     );
-    assert_eq!(server.keeper().get("/old", false), Some(Ok("a znode".into())));
+    assert_eq!(server.zk_client().get("/old", false), Some(Ok("a znode".into())));
 }
 
 fn archive(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/old/{version}.tar.gz"))
 }
 
-fn scratch() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
 }
 
 fn unpack(version: &str) -> tempfile::TempDir {
-    let scratch = scratch();
-    let unpacked =
-        Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(scratch.path()).status();
+    let tmp = temp_dir();
+    let unpacked = Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(tmp.path()).status();
     assert!(unpacked.unwrap().success());
-    scratch
+    tmp
 }
 
 /// Goal: this build opens the directory of any earlier release, and finds all data.
@@ -165,8 +166,8 @@ fn directories_of_all_releases_open() {
     for line in releases.lines() {
         let version = line.split(' ').next().unwrap();
         println!("a directory of {version}");
-        let scratch = unpack(version);
-        let data = scratch.path().join("data");
+        let tmp = unpack(version);
+        let data = tmp.path().join("data");
         for _ in 0..2 {
             let server = Server::start(&data);
             check(&server);
@@ -179,25 +180,25 @@ fn directories_of_all_releases_open() {
 /// This directory's log holds a put of `a`, and then an etcd role whose name has 33,000 bytes. Release 0.3.0 panics at each start.
 #[test]
 fn a_log_with_an_overlong_name_is_replayed() {
-    let scratch = unpack("0.3.0-long-name");
-    let server = Server::start(&scratch.path().join("data"));
+    let tmp = unpack("0.3.0-long-name");
+    let server = Server::start(&tmp.path().join("data"));
     server.client().put(b"new", b"written by this build").unwrap();
     assert_eq!(server.client().get(b"a").unwrap().unwrap().value, b"b");
     server.stop();
 }
 
-/// Goal: an operator can keep the way back open, and a hold that comes too late does no harm.
+/// Goal: holding the feature level keeps a rollback possible, and a hold below the current level is harmless.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
-    let (scratch, hold) = (unpack("0.2.1"), ["--hold-feature-level", "2"]);
-    for (flags, level) in [(&hold[..], 2), (&[], FEATURE), (&hold, FEATURE)] {
-        let server = Server::start_with(&scratch.path().join("data"), flags);
-        // A leader proposes a level as soon as it can, so these writes come after it.
+    let (tmp, hold) = (unpack("0.2.1"), ["--hold-feature-level", "2"]);
+    for (flags, level) in [(&hold[..], 2), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
+        let server = Server::start_with(&tmp.path().join("data"), flags);
+        // A leader proposes a new level as early as possible, so any such proposal precedes these writes.
         for _ in 0..20 {
             server.client().put(b"new", b"written by this build").unwrap();
         }
-        let has_level = within(PATIENCE, || server.level().filter(|found| *found >= level.into()));
-        assert_eq!(has_level, Some(level.into()), "with {flags:?}");
+        let reached_level = poll_until(TIMEOUT, || server.level().filter(|actual| *actual >= level.into()));
+        assert_eq!(reached_level, Some(level.into()), "with {flags:?}");
         check(&server);
         server.stop();
     }
@@ -205,23 +206,18 @@ fn a_held_feature_level_neither_rises_nor_falls() {
 
 #[test]
 #[ignore = "makes a directory to be kept"]
-fn keep() {
+fn create_release_archive() {
     let version = std::env::var("QUORATE_KEEP").expect("QUORATE_KEEP names the release");
-    let scratch = scratch();
-    let data = scratch.path().join("data");
-    let made =
+    let tmp = temp_dir();
+    let data = tmp.path().join("data");
+    let output =
         Command::new(QUORATE).args(["format", "--disk", "200M", "--data"]).arg(&data).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let server = Server::start(&data);
     fill(&server);
     check(&server);
     server.stop();
-    let packed = Command::new("tar")
-        .arg("-czf")
-        .arg(archive(&version))
-        .arg("-C")
-        .arg(scratch.path())
-        .arg("data")
-        .status();
+    let packed =
+        Command::new("tar").arg("-czf").arg(archive(&version)).arg("-C").arg(tmp.path()).arg("data").status();
     assert!(packed.unwrap().success());
 }

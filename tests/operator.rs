@@ -1,4 +1,4 @@
-//! The commands of an operator, as they are typed, against real nodes: their output, and their error messages.
+//! Tests the output and error messages of the operator commands against real nodes.
 
 #[path = "operator/backups.rs"]
 mod backups;
@@ -16,75 +16,76 @@ use std::time::Duration;
 
 use quorate_client::{Client, Config};
 use support::cluster::{Cluster, QUORATE, get};
+use support::poll_until;
 use support::ports::free_port;
-use support::within;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn quorate<S: AsRef<OsStr>>(args: &[S]) -> Output {
     Command::new(QUORATE).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
 /// Returns the output of a command that must succeed.
-fn done<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
+fn run_ok<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
     let Output { status, stdout, stderr } = quorate(args);
     let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
     assert!(status.success(), "{args:?} failed: {out}{err}");
     out.into_owned()
 }
 
-/// Returns the JSON output, regardless of the exit status: a busy machine has slow disks.
-fn seen<S: AsRef<OsStr> + Debug>(args: &[S]) -> serde_json::Value {
+/// Returns a command's JSON output. Ignores the exit status, because slow disks on a busy machine can make it nonzero.
+fn run_json<S: AsRef<OsStr> + Debug>(args: &[S]) -> serde_json::Value {
     let Output { stdout, stderr, .. } = quorate(args);
     serde_json::from_slice(&stdout)
-        .unwrap_or_else(|why| panic!("{args:?}: {why}: {}", String::from_utf8_lossy(&stderr)))
+        .unwrap_or_else(|error| panic!("{args:?}: {error}: {}", String::from_utf8_lossy(&stderr)))
 }
 
 /// Returns the error output of a command that must fail with a message, not with a panic.
-fn refused<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
+fn run_failing<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
     let Output { status, stderr, .. } = quorate(args);
-    let said = String::from_utf8_lossy(&stderr).into_owned();
-    assert!(matches!(status.code(), Some(1 | 2)), "{args:?} ended with {status}: {said}");
-    assert!(!said.is_empty() && !said.contains("panicked"), "{args:?}: {said}");
-    said
+    let output = String::from_utf8_lossy(&stderr).into_owned();
+    assert!(matches!(status.code(), Some(1 | 2)), "{args:?} ended with {status}: {output}");
+    assert!(!output.is_empty() && !output.contains("panicked"), "{args:?}: {output}");
+    output
 }
 
-/// Repeats a command until it succeeds, and returns its output: on a busy machine there is no leader now and then.
-fn at_last<S: AsRef<OsStr> + Debug>(args: &[S], word: &str) -> String {
-    let mut told = String::new();
-    let done = within(PATIENCE, || {
+/// Repeats a command until it succeeds and prints `expected`, and returns its output. On a busy machine the cluster sometimes has
+/// no leader.
+fn retry_until_output<S: AsRef<OsStr> + Debug>(args: &[S], expected: &str) -> String {
+    let mut output = String::new();
+    let result = poll_until(TIMEOUT, || {
         let Output { status, stdout, stderr } = quorate(args);
-        told = [stdout, stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-        (status.success() && told.contains(word)).then(|| told.clone())
+        output = [stdout, stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+        (status.success() && output.contains(expected)).then(|| output.clone())
     });
-    done.unwrap_or_else(|| panic!("{args:?} never said {word:?}: {told}"))
+    result.unwrap_or_else(|| panic!("{args:?} never said {expected:?}: {output}"))
 }
 
-/// Repeats a command until it is refused with these words.
-fn refused_with<S: AsRef<OsStr> + Debug>(args: &[S], words: &[&str]) {
-    let mut told = String::new();
-    let said = within(PATIENCE, || {
-        told = refused(args);
-        words.iter().all(|word| told.contains(word)).then_some(())
+/// Repeats a failing command until its error contains all `fragments`.
+fn await_failure<S: AsRef<OsStr> + Debug>(args: &[S], fragments: &[&str]) {
+    let mut output = String::new();
+    let result = poll_until(TIMEOUT, || {
+        output = run_failing(args);
+        fragments.iter().all(|expected| output.contains(expected)).then_some(())
     });
-    said.unwrap_or_else(|| panic!("{args:?} was not refused with {words:?}: {told}"));
+    result.unwrap_or_else(|| panic!("{args:?} was not refused with {fragments:?}: {output}"));
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// Adds the option that names the cluster to some arguments.
-fn naming(file: &Path) -> impl Fn(&[&str]) -> Vec<String> {
-    move |args| [args, &["--cluster", text(file)]].concat().into_iter().map(str::to_owned).collect()
+/// Returns a function that appends `--cluster FILE` to its arguments.
+fn cluster_args(file: &Path) -> impl Fn(&[&str]) -> Vec<String> {
+    move |args| [args, &["--cluster", path_str(file)]].concat().into_iter().map(str::to_owned).collect()
 }
 
-/// A single node, killed after the test.
+/// A child process that is killed on drop.
 struct Server(Child);
 
 impl Server {
     fn start(args: &[&str]) -> Server {
-        // A directory that exists already is left as it is.
+        // Formatting fails harmlessly if the directory already exists.
         let _ = Command::new(QUORATE).arg("format").args(args).output();
         let mut command = Command::new(QUORATE);
         Server(command.arg("serve").args(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
@@ -103,114 +104,119 @@ impl Drop for Server {
 fn an_operator_runs_a_cluster_by_commands() {
     let mut cluster = Cluster::start("operator");
     let file = cluster.dir.join("cluster.json");
-    let with = naming(&file);
+    let with_cluster = cluster_args(&file);
 
-    cluster.doing("asking for the status");
+    cluster.set_step("asking for the status");
     let leader = cluster.leader();
-    let mut shown = String::new();
-    let settled = within(PATIENCE, || {
-        shown = String::from_utf8(quorate(&with(&["status"])).stdout).unwrap();
-        let roles = (shown.matches("leader").count(), shown.matches("follower").count());
+    let mut text = String::new();
+    let settled = poll_until(TIMEOUT, || {
+        text = String::from_utf8(quorate(&with_cluster(&["status"])).stdout).unwrap();
+        let roles = (text.matches("leader").count(), text.matches("follower").count());
         (roles == (1, 2)).then_some(())
     });
-    settled.unwrap_or_else(|| panic!("{shown}"));
-    // One admin door reports all nodes.
-    let one = cluster.node(1).admin.to_string();
-    let json = seen(&["status", "--json", "--admin", &one]);
+    settled.unwrap_or_else(|| panic!("{text}"));
+    // A single admin port reports on all nodes.
+    let admin_addr = cluster.node(1).admin.to_string();
+    let json = run_json(&["status", "--json", "--admin", &admin_addr]);
     assert_eq!((json["leader"].as_u64(), json["nodes"].as_array().unwrap().len()), (Some(leader), 3));
     for key in ["node", "leader", "epoch", "commit", "applied", "lag"] {
         assert!(json["nodes"].as_array().unwrap().iter().all(|node| node[key].is_u64()), "{key}: {json}");
     }
     assert_eq!(json["nodes"][0]["version"], env!("CARGO_PKG_VERSION"));
 
-    cluster.doing("handing leadership over");
-    let heir = (1..=3).find(|id| *id != leader).unwrap();
-    // A new leader may lose its role again: then the transfer is repeated.
-    at_last(&with(&["transfer", &heir.to_string()]), "leads already");
-    refused_with(&with(&["transfer", "9"]), &["no such member"]);
-    let leader = cluster.node(heir);
-    let other = cluster.node((1..=3).find(|id| *id != heir).unwrap());
-    refused_with(
+    cluster.set_step("handing leadership over");
+    let transferee = (1..=3).find(|id| *id != leader).unwrap();
+    // Retry the transfer, because the new leader may lose leadership again.
+    retry_until_output(&with_cluster(&["transfer", &transferee.to_string()]), "leads already");
+    await_failure(&with_cluster(&["transfer", "9"]), &["no such member"]);
+    let leader = cluster.node(transferee);
+    let other = cluster.node((1..=3).find(|id| *id != transferee).unwrap());
+    await_failure(
         &["transfer", "--admin", &other.admin.to_string()],
-        &[&format!("node {heir} leads"), "--admin"],
+        &[&format!("node {transferee} leads"), "--admin"],
     );
 
-    cluster.doing("saving a snapshot");
+    cluster.set_step("saving a snapshot");
     let mut client = Client::connect(Config::new([leader.native.clone()])).unwrap();
     for n in 0..500 {
         let (key, value) = (format!("key-{n}"), format!("value-{n}"));
-        within(PATIENCE, || client.put(key.as_bytes(), value.as_bytes()).ok()).expect("a majority");
+        poll_until(TIMEOUT, || client.put(key.as_bytes(), value.as_bytes()).ok()).expect("a majority");
     }
-    let saved = cluster.dir.join("saved");
-    at_last(&with(&["snapshot", "save", text(&saved)]), "");
-    assert!(refused(&with(&["snapshot", "save", text(&saved)])).contains("exists"));
-    let verified = done(&["snapshot", "verify", text(&saved)]);
+    let snapshot = cluster.dir.join("saved");
+    retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
+    assert!(run_failing(&with_cluster(&["snapshot", "save", path_str(&snapshot)])).contains("exists"));
+    let verified = run_ok(&["snapshot", "verify", path_str(&snapshot)]);
     assert!(verified.contains("intact"), "{verified}");
-    let again = cluster.dir.join("again");
-    at_last(&with(&["snapshot", "save", text(&again), "--existing"]), "");
+    let second_snapshot = cluster.dir.join("again");
+    retry_until_output(&with_cluster(&["snapshot", "save", path_str(&second_snapshot), "--existing"]), "");
 
-    cluster.doing("restoring the snapshot as a cluster of one");
+    cluster.set_step("restoring the snapshot as a cluster of one");
     let (native, admin) = (free_port().to_string(), free_port().to_string());
     let data = cluster.dir.join("restored");
     let flags =
-        ["--data", text(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
-    done(&[&["snapshot", "restore", text(&saved)], &flags[..]].concat());
+        ["--data", path_str(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
+    run_ok(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat());
     assert!(
-        refused(&[&["snapshot", "restore", text(&saved)], &flags[..]].concat()).contains("exists already")
+        run_failing(&[&["snapshot", "restore", path_str(&snapshot)], &flags[..]].concat())
+            .contains("exists already")
     );
     {
         let _server = Server::start(&flags);
-        let mut client = within(PATIENCE, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+        let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
         for n in 0..500 {
-            let found = client.get(format!("key-{n}").as_bytes()).unwrap().expect("it was in the snapshot");
-            assert_eq!(found.value, format!("value-{n}").as_bytes());
+            let record = client.get(format!("key-{n}").as_bytes()).unwrap().expect("it was in the snapshot");
+            assert_eq!(record.value, format!("value-{n}").as_bytes());
         }
         let revision = client.put(b"after", b"the restore").unwrap();
         assert!(revision > 500, "revisions began anew: {revision}");
-        let shown = seen(&["status", "--json", "--admin", &admin]);
-        assert_ne!(shown["nodes"][0]["cluster"], json["nodes"][0]["cluster"], "two clusters of one name");
+        let text = run_json(&["status", "--json", "--admin", &admin]);
+        assert_ne!(text["nodes"][0]["cluster"], json["nodes"][0]["cluster"], "two clusters of one name");
     }
-    // After a restart it still has what it wrote since.
+    // Writes made after the restore must survive a restart.
     let _server = Server::start(&flags);
-    let mut client = within(PATIENCE, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+    let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
     assert!(client.get(b"after").unwrap().is_some() && client.get(b"key-7").unwrap().is_some());
 
-    cluster.doing("damaging a snapshot");
-    let sound = std::fs::read(&saved).unwrap();
-    for (what, at, word) in [
+    cluster.set_step("damaging a snapshot");
+    let original = std::fs::read(&snapshot).unwrap();
+    for (description, offset, expected) in [
         ("a byte of its state", 700, "damaged"),
-        ("its trailer", sound.len() - 4_000, "not a complete snapshot"),
+        ("its trailer", original.len() - 4_000, "not a complete snapshot"),
     ] {
-        let mut bent = sound.clone();
-        bent[at] ^= 4;
-        std::fs::write(&again, &bent).unwrap();
-        let told = refused(&["snapshot", "verify", text(&again)]);
-        assert!(told.contains(word) && told.contains("again"), "{what}: {told}");
-        let nowhere = cluster.dir.join("nowhere");
-        refused(&["snapshot", "restore", text(&again), "--data", text(&nowhere)]);
-        assert!(!nowhere.exists(), "a damaged snapshot left a directory behind");
+        let mut corrupted = original.clone();
+        corrupted[offset] ^= 4;
+        std::fs::write(&second_snapshot, &corrupted).unwrap();
+        let output = run_failing(&["snapshot", "verify", path_str(&second_snapshot)]);
+        assert!(output.contains(expected) && output.contains("again"), "{description}: {output}");
+        let unused_dir = cluster.dir.join("nowhere");
+        run_failing(&["snapshot", "restore", path_str(&second_snapshot), "--data", path_str(&unused_dir)]);
+        assert!(!unused_dir.exists(), "a damaged snapshot left a directory behind");
     }
-    std::fs::write(&again, &sound[..sound.len() - 4096]).unwrap();
-    assert!(refused(&["snapshot", "verify", text(&again)]).contains("not a complete snapshot"));
-    std::fs::write(&again, b"short").unwrap();
-    assert!(refused(&["snapshot", "verify", text(&again)]).contains("not a complete snapshot"));
-    assert!(refused(&["snapshot", "verify", "/nonexistent"]).contains("No such file"));
+    std::fs::write(&second_snapshot, &original[..original.len() - 4096]).unwrap();
+    assert!(
+        run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot")
+    );
+    std::fs::write(&second_snapshot, b"short").unwrap();
+    assert!(
+        run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot")
+    );
+    assert!(run_failing(&["snapshot", "verify", "/nonexistent"]).contains("No such file"));
 
-    cluster.doing("asking a cluster without a leader");
-    let gone: Vec<u64> = (1..=3).filter(|id| *id != other.id).collect();
-    cluster.kill(&gone);
-    // A node that dies while it is asked closes the connection instead.
+    cluster.set_step("asking a cluster without a leader");
+    let down: Vec<u64> = (1..=3).filter(|id| *id != other.id).collect();
+    cluster.kill(&down);
+    // Retry, because a node that dies during the request is reported as a closed connection.
     let leaderless = || {
-        let Output { status, stdout, .. } = quorate(&with(&["status"]));
-        let told = String::from_utf8_lossy(&stdout).into_owned();
-        let gone = told.contains("1 of 3 voters answer") && told.contains("its process does not run");
-        (status.code() == Some(1) && gone).then_some(told)
+        let Output { status, stdout, .. } = quorate(&with_cluster(&["status"]));
+        let output = String::from_utf8_lossy(&stdout).into_owned();
+        let down = output.contains("1 of 3 voters answer") && output.contains("its process does not run");
+        (status.code() == Some(1) && down).then_some(output)
     };
-    within(PATIENCE, leaderless).expect("the survivor notices");
-    let told = refused(&with(&["snapshot", "save", text(&cluster.dir.join("never"))]));
-    assert!(told.contains("no leader") && told.contains("1 of 3"), "{told}");
+    poll_until(TIMEOUT, leaderless).expect("the survivor notices");
+    let output = run_failing(&with_cluster(&["snapshot", "save", path_str(&cluster.dir.join("never"))]));
+    assert!(output.contains("no leader") && output.contains("1 of 3"), "{output}");
     let existing = cluster.dir.join("existing");
-    done(&["snapshot", "save", text(&existing), "--existing", "--admin", &other.admin.to_string()]);
+    run_ok(&["snapshot", "save", path_str(&existing), "--existing", "--admin", &other.admin.to_string()]);
 }
 
 /// Goal: a node joins, becomes a voter, and leaves, all by commands.
@@ -218,37 +224,37 @@ fn an_operator_runs_a_cluster_by_commands() {
 fn a_member_joins_is_promoted_and_leaves() {
     let mut cluster = Cluster::start("members");
     let file = cluster.dir.join("cluster.json");
-    let with = naming(&file);
-    assert_eq!(at_last(&with(&["member", "list"]), "").matches("voter").count(), 3);
+    let with_cluster = cluster_args(&file);
+    assert_eq!(retry_until_output(&with_cluster(&["member", "list"]), "").matches("voter").count(), 3);
     let status = cluster.node(1).status().unwrap();
     let peers: Vec<_> = status["members"].as_array().unwrap().iter().collect();
     let first = peers[0]["address"].as_str().unwrap();
 
-    cluster.doing("refusing what cannot be");
-    refused_with(&with(&["member", "add", "2", "127.0.0.1:9"]), &["a member already"]);
-    refused_with(&with(&["member", "promote", "4"]), &["not a member"]);
-    refused_with(&with(&["member", "remove", "4"]), &["not a member"]);
-    assert!(refused(&with(&["member", "add", "0", "127.0.0.1:9"])).contains("0 is not in 1.."));
-    assert!(refused(&with(&["member", "add", "4", "nowhere"])).contains("invalid"));
+    cluster.set_step("refusing what cannot be");
+    await_failure(&with_cluster(&["member", "add", "2", "127.0.0.1:9"]), &["a member already"]);
+    await_failure(&with_cluster(&["member", "promote", "4"]), &["not a member"]);
+    await_failure(&with_cluster(&["member", "remove", "4"]), &["not a member"]);
+    assert!(run_failing(&with_cluster(&["member", "add", "0", "127.0.0.1:9"])).contains("0 is not in 1.."));
+    assert!(run_failing(&with_cluster(&["member", "add", "4", "nowhere"])).contains("invalid"));
 
-    cluster.doing("letting node 4 join");
+    cluster.set_step("letting node 4 join");
     let (peer, native, admin) = (free_port().to_string(), free_port().to_string(), free_port().to_string());
     let (data, secret) = (cluster.dir.join("node-4"), cluster.dir.join("peer.secret"));
     let members: Vec<String> =
         peers.iter().map(|m| format!("{}={}", m["id"], m["address"].as_str().unwrap())).collect();
     let members = format!("{},4={peer}", members.join(","));
-    let name = status["cluster"].as_str().unwrap();
+    let cluster_id = status["cluster"].as_str().unwrap();
     let flags = [
         "--node",
         "4",
         "--data",
-        text(&data),
+        path_str(&data),
         "--cluster",
-        name,
+        cluster_id,
         "--members",
         &members,
         "--peer-secret",
-        text(&secret),
+        path_str(&secret),
         "--native",
         &native,
         "--admin",
@@ -258,23 +264,25 @@ fn a_member_joins_is_promoted_and_leaves() {
         "--cores",
         "1",
     ];
-    done(&[&["format", "--join"], &flags[..]].concat());
+    run_ok(&[&["format", "--join"], &flags[..]].concat());
     let _server = Server::start(&flags);
-    let shown = done(&with(&["member", "add", "4", &peer]));
-    assert!(shown.contains("learner") && shown.contains(&peer) && shown.contains(first), "{shown}");
-    within(PATIENCE, || quorate(&with(&["member", "promote", "4"])).status.success().then_some(()))
-        .expect("a learner that has caught up is promoted");
-    assert_eq!(done(&with(&["member", "list"])).matches("voter").count(), 4);
-    let all: Vec<String> = cluster.nodes().iter().map(|node| node.admin.to_string()).collect();
-    let all = format!("{},{admin}", all.join(","));
-    let shown = within(PATIENCE, || {
-        let output = quorate(&["status", "--json", "--admin", &all]);
+    let text = run_ok(&with_cluster(&["member", "add", "4", &peer]));
+    assert!(text.contains("learner") && text.contains(&peer) && text.contains(first), "{text}");
+    poll_until(TIMEOUT, || {
+        quorate(&with_cluster(&["member", "promote", "4"])).status.success().then_some(())
+    })
+    .expect("a learner that has caught up is promoted");
+    assert_eq!(run_ok(&with_cluster(&["member", "list"])).matches("voter").count(), 4);
+    let admins: Vec<String> = cluster.nodes().iter().map(|node| node.admin.to_string()).collect();
+    let admins = format!("{},{admin}", admins.join(","));
+    let text = poll_until(TIMEOUT, || {
+        let output = quorate(&["status", "--json", "--admin", &admins]);
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     });
-    let shown: serde_json::Value = serde_json::from_str(&shown.expect("four nodes agree")).unwrap();
-    assert_eq!(shown["nodes"][3]["node"], 4);
-    at_last(&with(&["member", "remove", "4"]), "");
-    assert!(!done(&with(&["member", "list"])).contains(&peer));
+    let text: serde_json::Value = serde_json::from_str(&text.expect("four nodes agree")).unwrap();
+    assert_eq!(text["nodes"][3]["node"], 4);
+    retry_until_output(&with_cluster(&["member", "remove", "4"]), "");
+    assert!(!run_ok(&with_cluster(&["member", "list"])).contains(&peer));
 }
 
 /// One metric family of a page in Prometheus' text format.
@@ -288,7 +296,7 @@ struct Family {
 fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
     let mut families = std::collections::BTreeMap::<String, Family>::new();
     let mut seen = std::collections::BTreeSet::new();
-    let (mut current, mut helped) = (String::new(), String::new());
+    let (mut current, mut help_name) = (String::new(), String::new());
     let is_name = |name: &str| {
         let first = |c: char| c.is_ascii_alphabetic() || c == '_';
         name.starts_with(first) && name.chars().all(|c| first(c) || c.is_ascii_digit())
@@ -300,12 +308,12 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
                 is_name(name) && !text.is_empty() && !families.contains_key(name),
                 "{name} stands there twice"
             );
-            helped = name.to_owned();
+            help_name = name.to_owned();
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let (name, kind) = kind.split_once(' ').unwrap();
-            assert!(name == helped && matches!(kind, "counter" | "gauge" | "histogram"), "{line}");
-            let foreign = !name.starts_with("quorate_"); // Names that other systems have defined.
-            assert!(foreign || (kind == "counter") == name.ends_with("_total"), "{name}");
+            assert!(name == help_name && matches!(kind, "counter" | "gauge" | "histogram"), "{line}");
+            let is_foreign = !name.starts_with("quorate_"); // Names that other systems have defined.
+            assert!(is_foreign || (kind == "counter") == name.ends_with("_total"), "{name}");
             current = name.to_owned();
             families.insert(current.clone(), Family { kind: kind.to_owned(), samples: Vec::new() });
         } else {
@@ -337,19 +345,19 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
     families
 }
 
-/// Goal: Prometheus can read the page of metrics, with several loops, too, and the numbers change.
+/// Goal: the metrics page is valid Prometheus text format even with several event loops, and its values change.
 #[test]
 fn metrics_are_in_prometheus_text_format() {
-    let scratch = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-    let (data, native, admin, zk) = (scratch.path().join("data"), free_port(), free_port(), free_port());
-    let (native, at, zk) = (native.to_string(), admin.to_string(), zk.to_string());
+    let tmp = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
+    let (data, native, admin, zk) = (tmp.path().join("data"), free_port(), free_port(), free_port());
+    let (native, addr, zk) = (native.to_string(), admin.to_string(), zk.to_string());
     let flags = [
         "--data",
-        text(&data),
+        path_str(&data),
         "--native",
         &native,
         "--admin",
-        &at,
+        &addr,
         "--zk",
         &zk,
         "--cores",
@@ -358,37 +366,37 @@ fn metrics_are_in_prometheus_text_format() {
         "no",
     ];
     let _server = Server::start(&flags);
-    let mut client = within(PATIENCE, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+    let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
     for n in 0..200 {
         client.put(format!("key-{n}").as_bytes(), b"value").unwrap();
         client.get(b"key-0").unwrap();
     }
     let page = || {
-        let answer = get(admin, "/metrics");
-        parse_metrics(answer.split_once("\r\n\r\n").expect("a page").1)
+        let response = get(admin, "/metrics");
+        parse_metrics(response.split_once("\r\n\r\n").expect("a page").1)
     };
-    let sum = |families: &std::collections::BTreeMap<String, Family>, family: &str, with: &str| -> f64 {
+    let sum = |families: &std::collections::BTreeMap<String, Family>, family: &str, pattern: &str| -> f64 {
         let family = families.get(family).unwrap_or_else(|| panic!("no {family}"));
         family
             .samples
             .iter()
-            .filter(|(name, labels, _)| format!("{name}{{{labels}}}").contains(with))
+            .filter(|(name, labels, _)| format!("{name}{{{labels}}}").contains(pattern))
             .map(|s| s.2)
             .sum()
     };
     // Histograms are published once a second.
-    let all = within(PATIENCE, || {
+    let families = poll_until(TIMEOUT, || {
         let page = page();
-        let counted = sum(&page, "quorate_request_seconds", "_count{");
-        let staged = sum(&page, "quorate_stage_seconds", "_count{stage=\"commit\"");
-        (counted >= 400.0 && staged > 0.0).then_some(page)
+        let request_count = sum(&page, "quorate_request_seconds", "_count{");
+        let commit_count = sum(&page, "quorate_stage_seconds", "_count{stage=\"commit\"");
+        (request_count >= 400.0 && commit_count > 0.0).then_some(page)
     });
-    let all = all.expect("every request is counted");
+    let families = families.expect("every request is counted");
     assert!(
-        sum(&all, "quorate_edge_writes_total", "") >= 200.0
-            && sum(&all, "quorate_edge_reads_total", "") >= 200.0
+        sum(&families, "quorate_edge_writes_total", "") >= 200.0
+            && sum(&families, "quorate_edge_reads_total", "") >= 200.0
     );
-    for (name, least) in [
+    for (name, min) in [
         ("quorate_commit_index", 1.0),
         ("quorate_edge_writes_pending_max", 1.0),
         ("quorate_edge_connections_max", 1.0),
@@ -401,38 +409,39 @@ fn metrics_are_in_prometheus_text_format() {
         ("num_alive_connections", 0.0),
         ("outstanding_requests", 0.0),
     ] {
-        assert!(sum(&all, name, "") >= least, "{name} is {}", sum(&all, name, ""));
+        assert!(sum(&families, name, "") >= min, "{name} is {}", sum(&families, name, ""));
     }
-    let (soon, counted) = ("le=\"1.048576\"", "_count{");
-    let [soon, counted] = [soon, counted].map(|with| sum(&all, "quorate_request_seconds", with));
-    assert!(soon * 2.0 >= counted, "{soon} of {counted} requests took less than a second");
-    assert!(sum(&all, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
+    let (fast, request_count) = ("le=\"1.048576\"", "_count{");
+    let [fast, request_count] =
+        [fast, request_count].map(|pattern| sum(&families, "quorate_request_seconds", pattern));
+    assert!(fast * 2.0 >= request_count, "{fast} of {request_count} requests took less than a second");
+    assert!(sum(&families, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
     client.put(b"one", b"more").unwrap();
-    assert!(sum(&page(), "quorate_edge_writes_total", "") > sum(&all, "quorate_edge_writes_total", ""));
+    assert!(sum(&page(), "quorate_edge_writes_total", "") > sum(&families, "quorate_edge_writes_total", ""));
 }
 
 #[test]
 fn an_unreachable_node_is_reported_with_a_remedy() {
-    let nobody = free_port().to_string();
+    let unused_addr = free_port().to_string();
     for command in
         [&["status"][..], &["member", "list"], &["transfer"], &["snapshot", "save", "/tmp/never-written"]]
     {
-        let told = refused(&[command, &["--admin", &nobody]].concat());
-        assert!(told.contains(&nobody) && told.contains("check --admin"), "{command:?}: {told}");
+        let output = run_failing(&[command, &["--admin", &unused_addr]].concat());
+        assert!(output.contains(&unused_addr) && output.contains("check --admin"), "{command:?}: {output}");
     }
     // A port of another program.
-    let strange = TcpListener::bind("127.0.0.1:0").unwrap();
-    let at = strange.local_addr().unwrap().to_string();
-    let babble = std::thread::spawn(move || {
+    let foreign_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = foreign_listener.local_addr().unwrap().to_string();
+    let foreign_server = std::thread::spawn(move || {
         use std::io::{Read, Write};
-        let (mut stream, _) = strange.accept().unwrap();
+        let (mut stream, _) = foreign_listener.accept().unwrap();
         let _ = stream.read(&mut [0; 512]);
         let _ = stream.write_all(b"220 mail.example ready\r\n\r\n");
     });
-    let told = refused(&["status", "--admin", &at]);
-    assert!(told.contains("is not HTTP"), "{told}");
-    babble.join().unwrap();
-    assert!(refused(&["status", "--admin", "nonsense"]).contains("ADDRESS:PORT"));
-    assert!(refused(&["status", "--cluster", "/nonexistent"]).contains("--cluster"));
+    let output = run_failing(&["status", "--admin", &addr]);
+    assert!(output.contains("is not HTTP"), "{output}");
+    foreign_server.join().unwrap();
+    assert!(run_failing(&["status", "--admin", "nonsense"]).contains("ADDRESS:PORT"));
+    assert!(run_failing(&["status", "--cluster", "/nonexistent"]).contains("--cluster"));
     assert!(!Path::new("/tmp/never-written").exists());
 }

@@ -1,4 +1,4 @@
-//! Startup errors on a machine that lacks something: each error says what is missing, where, and what to do.
+//! Tests of startup errors caused by the environment. Each error must state what is missing, where, and how to fix it.
 
 #[allow(dead_code, reason = "each binary of tests uses its part")]
 mod support;
@@ -9,18 +9,18 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use support::cluster::QUORATE;
-use support::filter::forbid_io_uring;
+use support::poll_until;
 use support::ports::free_port;
-use support::within;
+use support::seccomp::forbid_io_uring;
 
 /// Long enough for a slow machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn scratch() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap()
 }
 
-fn serve(program: &[&str], data: &Path, more: &[&str]) -> Command {
+fn serve(program: &[&str], data: &Path, extra_args: &[&str]) -> Command {
     let mut command = Command::new(program[0]);
     command.args(&program[1..]).args([
         "serve",
@@ -32,8 +32,8 @@ fn serve(program: &[&str], data: &Path, more: &[&str]) -> Command {
         "1",
         "--data",
     ]);
-    command.arg(data).args(more);
-    if !more.contains(&"--admin") {
+    command.arg(data).args(extra_args);
+    if !extra_args.contains(&"--admin") {
         command.args(["--admin", &free_port().to_string()]);
     }
     command.stdin(Stdio::null());
@@ -41,27 +41,27 @@ fn serve(program: &[&str], data: &Path, more: &[&str]) -> Command {
 }
 
 /// Returns the error output of a command that must fail soon, with exit status 1.
-fn refusal(command: &mut Command) -> String {
+fn expect_failure(command: &mut Command) -> String {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    if within(PATIENCE, || child.try_wait().unwrap()).is_none() {
+    if poll_until(TIMEOUT, || child.try_wait().unwrap()).is_none() {
         child.kill().unwrap();
         child.wait().unwrap();
         panic!("{command:?} has not given up");
     }
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{command:?}: {said}");
-    assert!(!said.contains("panicked"), "{said}");
-    said
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{command:?}: {stderr}");
+    assert!(!stderr.contains("panicked"), "{stderr}");
+    stderr
 }
 
-fn assert_says(said: &str, words: &[&str]) {
-    words.iter().for_each(|word| assert!(said.contains(word), "no {word:?} in: {said}"));
+fn assert_contains(stderr: &str, fragments: &[&str]) {
+    fragments.iter().for_each(|fragment| assert!(stderr.contains(fragment), "no {fragment:?} in: {stderr}"));
 }
 
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -70,59 +70,61 @@ impl Drop for Running {
 
 #[test]
 fn a_port_or_directory_in_use_is_reported() {
-    let scratch = scratch();
-    let data = scratch.path().join("data");
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let at = taken.local_addr().unwrap().to_string();
-    let said = refusal(&mut serve(&[QUORATE], &data, &["--admin", &at]));
-    assert_says(&said, &[&at, "admin door is taken", "ss -lntup", "--admin"]);
+    let tmp = temp_dir();
+    let data = tmp.path().join("data");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let stderr = expect_failure(&mut serve(&[QUORATE], &data, &["--admin", &addr]));
+    assert_contains(&stderr, &[&addr, "admin door is taken", "ss -lntup", "--admin"]);
 
-    let made = Command::new(QUORATE).args(["format", "--data"]).arg(&data).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let output = Command::new(QUORATE).args(["format", "--data"]).arg(&data).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let admin = free_port().to_string();
     let first = &mut serve(&[QUORATE], &data, &["--admin", &admin]);
-    let running = Running(first.stderr(Stdio::null()).spawn().unwrap());
-    // It listens once it has locked the directory.
-    within(PATIENCE, || std::net::TcpStream::connect(&admin).ok()).expect("a door that listens");
-    let said = refusal(&mut serve(&[QUORATE], &data, &[]));
-    let pid = running.0.id().to_string();
-    assert_says(&said, &["in use by process", &pid, "--data"]);
-    drop(running);
+    let server = ChildGuard(first.stderr(Stdio::null()).spawn().unwrap());
+    // The server starts listening only after it has locked the directory.
+    poll_until(TIMEOUT, || std::net::TcpStream::connect(&admin).ok()).expect("a door that listens");
+    let stderr = expect_failure(&mut serve(&[QUORATE], &data, &[]));
+    let pid = server.0.id().to_string();
+    assert_contains(&stderr, &["in use by process", &pid, "--data"]);
+    drop(server);
 
-    let file = scratch.path().join("file");
+    let file = tmp.path().join("file");
     std::fs::write(&file, "no directory").unwrap();
-    assert_says(&refusal(&mut serve(&[QUORATE], &file, &[])), &["file", "--data"]);
-    let missing = scratch.path().join("missing.toml");
-    let said = refusal(&mut serve(&[QUORATE], &data, &["--config", missing.to_str().unwrap()]));
-    assert_says(&said, &["missing.toml", "--config"]);
+    assert_contains(&expect_failure(&mut serve(&[QUORATE], &file, &[])), &["file", "--data"]);
+    let missing = tmp.path().join("missing.toml");
+    let stderr = expect_failure(&mut serve(&[QUORATE], &data, &["--config", missing.to_str().unwrap()]));
+    assert_contains(&stderr, &["missing.toml", "--config"]);
 }
 
 #[test]
 fn a_low_locked_memory_limit_is_reported_with_the_figure() {
-    let scratch = scratch();
+    let tmp = temp_dir();
     let limits = ["prlimit", "--memlock=65536:65536", QUORATE];
-    let said = refusal(&mut serve(&limits, &scratch.path().join("data"), &["--runtime", "ring"]));
-    assert_says(&said, &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
+    let stderr = expect_failure(&mut serve(&limits, &tmp.path().join("data"), &["--runtime", "ring"]));
+    assert_contains(&stderr, &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
 }
 
 #[test]
 fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
-    let scratch = scratch();
-    let mut command = serve(&[QUORATE], &scratch.path().join("data"), &["--runtime", "ring"]);
-    let said = refusal(forbid_io_uring(&mut command));
-    assert_says(&said, &["io_uring is filtered", "seccomp", "io_uring_setup"]);
+    let tmp = temp_dir();
+    let mut command = serve(&[QUORATE], &tmp.path().join("data"), &["--runtime", "ring"]);
+    let stderr = expect_failure(forbid_io_uring(&mut command));
+    assert_contains(&stderr, &["io_uring is filtered", "seccomp", "io_uring_setup"]);
 }
 
 #[test]
 fn a_file_system_without_direct_writes_is_reported() {
-    let scratch = scratch();
-    let at = scratch.path().join("ramfs");
-    std::fs::create_dir(&at).unwrap();
-    let mounted = Command::new("mount").args(["-t", "ramfs", "none"]).arg(&at).stderr(Stdio::null()).status();
+    let tmp = temp_dir();
+    let mount_point = tmp.path().join("ramfs");
+    std::fs::create_dir(&mount_point).unwrap();
+    let mounted =
+        Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point).stderr(Stdio::null()).status();
     if !mounted.is_ok_and(|status| status.success()) {
         return println!("skipped: mounting takes root");
     }
-    let said = std::panic::catch_unwind(|| refusal(&mut serve(&[QUORATE], &at.join("data"), &[])));
-    assert!(Command::new("umount").arg(&at).status().unwrap().success());
-    assert_says(&said.unwrap(), &["O_DIRECT", "--data", "ext4"]);
+    let stderr =
+        std::panic::catch_unwind(|| expect_failure(&mut serve(&[QUORATE], &mount_point.join("data"), &[])));
+    assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
+    assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
 }

@@ -1,7 +1,7 @@
-//! Measures what synced direct writes cost on this machine. The way in which the log writes was chosen by this table.
+//! Measures the cost of synced direct writes on this machine. The log's write method was chosen from these results.
 //!
-//! A file of written zeros is overwritten in order, as the log overwrites its segments. Each row keeps a number
-//! of writes in flight; each write counts once it is on stable media.
+//! The benchmark overwrites a zero-filled file sequentially, as the log overwrites its segments. Each row of the output keeps a
+//! fixed number of writes in flight. A write counts once it is durable.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,39 +16,39 @@ use quorate_base::{Block, BlockMut};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Folder for the scratch file, on the disk to be measured.
+    /// Directory for the scratch file, on the disk to be measured.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Seconds per row.
     #[arg(long, default_value_t = 2.0)]
     secs: f64,
-    /// MiB of the scratch file.
+    /// Size of the scratch file in MiB.
     #[arg(long, default_value_t = 128)]
     mib: u64,
 }
 
 /// How a write is made durable, and whether its file and buffer are registered with the kernel.
 #[derive(Clone, Copy, PartialEq)]
-enum Way {
+enum SyncMode {
     Dsync,
     DsyncFixed,
     Linked,
 }
 
-impl Way {
+impl SyncMode {
     fn name(self) -> &'static str {
         match self {
-            Way::Dsync => "RWF_DSYNC",
-            Way::DsyncFixed => "RWF_DSYNC, registered file and buffer",
-            Way::Linked => "write, linked fdatasync",
+            SyncMode::Dsync => "RWF_DSYNC",
+            SyncMode::DsyncFixed => "RWF_DSYNC, registered file and buffer",
+            SyncMode::Linked => "write, linked fdatasync",
         }
     }
 }
 
 /// Removes the scratch file when the program ends.
-struct Scratch(PathBuf);
+struct ScratchFile(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for ScratchFile {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
@@ -56,35 +56,36 @@ impl Drop for Scratch {
 
 pub fn run(args: Args) -> Result<(), String> {
     let path = args.dir.join(format!("append-{}.scratch", std::process::id()));
-    let fault = |e: io::Error| format!("{}: {e}; pass --dir of a disk that takes O_DIRECT", path.display());
-    let _scratch = Scratch(path.clone());
+    let describe_error =
+        |e: io::Error| format!("{}: {e}; pass --dir of a disk that takes O_DIRECT", path.display());
+    let _scratch = ScratchFile(path.clone());
     let file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .custom_flags(libc::O_DIRECT)
         .open(&path)
-        .map_err(fault)?;
+        .map_err(describe_error)?;
     let size = args.mib << 20;
     let zeros = BlockMut::zeroed(1 << 20).freeze();
-    for at in (0..size).step_by(1 << 20) {
-        file.write_all_at(zeros.padded(), at).map_err(fault)?;
+    for offset in (0..size).step_by(1 << 20) {
+        file.write_all_at(zeros.padded(), offset).map_err(describe_error)?;
     }
-    file.sync_all().map_err(fault)?;
+    file.sync_all().map_err(describe_error)?;
 
     println!("| sync | KiB | in flight | writes/s | MiB/s | p50 us | p99 us | CPU us per write |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|");
     for kib in [4, 64] {
-        for way in [Way::Dsync, Way::DsyncFixed, Way::Linked] {
+        for mode in [SyncMode::Dsync, SyncMode::DsyncFixed, SyncMode::Linked] {
             for depth in [1, 2, 4, 8] {
-                let row = measure(&file, size, kib << 10, depth, way, args.secs).map_err(fault)?;
-                let rate = row.micros.len() as f64 / row.secs;
+                let row = measure(&file, size, kib << 10, depth, mode, args.secs).map_err(describe_error)?;
+                let rate = row.latency_us.len() as f64 / row.secs;
                 println!(
                     "| {} | {kib} | {depth} | {rate:.0} | {:.0} | {} | {} | {:.1} |",
-                    way.name(),
+                    mode.name(),
                     rate * kib as f64 / 1024.0,
-                    row.micros.value_at_quantile(0.5),
-                    row.micros.value_at_quantile(0.99),
-                    row.cpu_us / row.micros.len() as f64,
+                    row.latency_us.value_at_quantile(0.5),
+                    row.latency_us.value_at_quantile(0.99),
+                    row.cpu_us / row.latency_us.len() as f64,
                 );
             }
         }
@@ -92,103 +93,110 @@ pub fn run(args: Args) -> Result<(), String> {
     Ok(())
 }
 
-struct Row {
-    micros: Histogram<u64>,
+struct Measurement {
+    latency_us: Histogram<u64>,
     secs: f64,
     cpu_us: f64,
 }
 
-fn measure(file: &File, size: u64, len: usize, depth: u32, way: Way, secs: f64) -> io::Result<Row> {
+fn measure(
+    file: &File,
+    size: u64,
+    len: usize,
+    depth: u32,
+    mode: SyncMode,
+    secs: f64,
+) -> io::Result<Measurement> {
     let mut ring: IoUring =
         IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_coop_taskrun().build(32)?;
-    let blocks: Vec<Block> = (0..depth).map(|n| Block::copy_of(&vec![n as u8 + 1; len])).collect();
-    if way == Way::DsyncFixed {
-        let vecs: Vec<libc::iovec> = blocks
+    let blocks: Vec<Block> = (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; len])).collect();
+    if mode == SyncMode::DsyncFixed {
+        let iovecs: Vec<libc::iovec> = blocks
             .iter()
             .map(|b| libc::iovec { iov_base: b.padded().as_ptr() as *mut _, iov_len: len })
             .collect();
         // SAFETY: `blocks` outlives the ring's use of them: every write is awaited before this function ends.
-        unsafe { ring.submitter().register_buffers(&vecs)? };
+        unsafe { ring.submitter().register_buffers(&iovecs)? };
         ring.submitter().register_files(&[file.as_raw_fd()])?;
     }
-    let mut row = Row {
-        micros: Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits"),
+    let mut row = Measurement {
+        latency_us: Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits"),
         secs: 0.0,
         cpu_us: 0.0,
     };
-    let (begin, cpu, mut at) = (Instant::now(), cpu_us(), 0);
-    let end = begin + Duration::from_secs_f64(secs);
-    let mut started = vec![begin; depth as usize];
-    let mut idle: Vec<u64> = (0..u64::from(depth)).collect();
-    let mut busy = 0;
+    let (start, cpu_before, mut offset) = (Instant::now(), cpu_us(), 0);
+    let end = start + Duration::from_secs_f64(secs);
+    let mut start_times = vec![start; depth as usize];
+    let mut free_slots: Vec<u64> = (0..u64::from(depth)).collect();
+    let mut in_flight = 0;
     loop {
         while Instant::now() < end
-            && let Some(n) = idle.pop()
+            && let Some(slot) = free_slots.pop()
         {
-            started[n as usize] = Instant::now();
-            push(&mut ring, way, n, file, &blocks[n as usize], at);
-            at = (at + len as u64) % size;
-            busy += 1;
+            start_times[slot as usize] = Instant::now();
+            push_write(&mut ring, mode, slot, file, &blocks[slot as usize], offset);
+            offset = (offset + len as u64) % size;
+            in_flight += 1;
         }
-        if busy == 0 {
+        if in_flight == 0 {
             break;
         }
         ring.submit_and_wait(1)?;
         let completed: Vec<_> = ring.completion().map(|e| (e.user_data(), e.result())).collect();
-        for (data, result) in completed {
+        for (user_data, result) in completed {
             if result < 0 {
                 return Err(io::Error::from_raw_os_error(-result));
             }
-            if data == WRITE_OF_PAIR {
+            if user_data == LINKED_WRITE_TOKEN {
                 continue;
             }
-            assert!(way == Way::Linked || result as usize == len, "short write: {result} of {len}");
-            row.micros.saturating_record(started[data as usize].elapsed().as_micros() as u64);
-            idle.push(data);
-            busy -= 1;
+            assert!(mode == SyncMode::Linked || result as usize == len, "short write: {result} of {len}");
+            row.latency_us.saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
+            free_slots.push(user_data);
+            in_flight -= 1;
         }
     }
-    row.secs = begin.elapsed().as_secs_f64();
-    row.cpu_us = cpu_us() - cpu;
+    row.secs = start.elapsed().as_secs_f64();
+    row.cpu_us = cpu_us() - cpu_before;
     Ok(row)
 }
 
-/// Marks the write of a linked pair: only its sync is counted.
-const WRITE_OF_PAIR: u64 = u64::MAX;
+/// The `user_data` of the write in a linked write-and-sync pair. Only the completion of the sync is counted.
+const LINKED_WRITE_TOKEN: u64 = u64::MAX;
 
-fn push(ring: &mut IoUring, way: Way, n: u64, file: &File, block: &Block, at: u64) {
+fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block: &Block, offset: u64) {
     let fd = types::Fd(file.as_raw_fd());
     let (ptr, len) = (block.padded().as_ptr(), block.padded().len() as u32);
-    let first = match way {
-        Way::Dsync => {
-            opcode::Write::new(fd, ptr, len).offset(at).rw_flags(libc::RWF_DSYNC).build().user_data(n)
+    let write = match mode {
+        SyncMode::Dsync => {
+            opcode::Write::new(fd, ptr, len).offset(offset).rw_flags(libc::RWF_DSYNC).build().user_data(slot)
         }
-        Way::DsyncFixed => opcode::WriteFixed::new(types::Fixed(0), ptr, len, n as u16)
-            .offset(at)
+        SyncMode::DsyncFixed => opcode::WriteFixed::new(types::Fixed(0), ptr, len, slot as u16)
+            .offset(offset)
             .rw_flags(libc::RWF_DSYNC)
             .build()
-            .user_data(n),
-        Way::Linked => opcode::Write::new(fd, ptr, len)
-            .offset(at)
+            .user_data(slot),
+        SyncMode::Linked => opcode::Write::new(fd, ptr, len)
+            .offset(offset)
             .build()
             .flags(squeue::Flags::IO_LINK)
-            .user_data(WRITE_OF_PAIR),
+            .user_data(LINKED_WRITE_TOKEN),
     };
-    let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(n);
-    let pair = [first, sync];
-    let entries = if way == Way::Linked { &pair[..] } else { &pair[..1] };
+    let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(slot);
+    let pair = [write, sync];
+    let entries = if mode == SyncMode::Linked { &pair[..] } else { &pair[..1] };
     // SAFETY: block and file live until the completion is reaped, which `measure` waits for.
     unsafe { ring.submission().push_multiple(entries) }.expect("the queue holds every row's depth");
 }
 
-/// User and system time of this process so far, kernel workers of its rings included.
+/// The user and system CPU time of this process so far, including its io_uring kernel workers.
 pub fn cpu_us() -> f64 {
-    // SAFETY: rusage is plain numbers, for which zero is valid; the call fills it.
+    // SAFETY: `rusage` contains only integers, so all zeros is a valid value. `getrusage` fills it.
     let usage = unsafe {
         let mut usage = std::mem::zeroed::<libc::rusage>();
         assert_eq!(libc::getrusage(libc::RUSAGE_SELF, &mut usage), 0);
         usage
     };
-    let us = |t: libc::timeval| t.tv_sec as f64 * 1e6 + t.tv_usec as f64;
-    us(usage.ru_utime) + us(usage.ru_stime)
+    let to_micros = |t: libc::timeval| t.tv_sec as f64 * 1e6 + t.tv_usec as f64;
+    to_micros(usage.ru_utime) + to_micros(usage.ru_stime)
 }

@@ -1,15 +1,15 @@
-//! *apply*: what one put costs in the state machine alone, without log or sockets, and how long its turns are: with new
-//! keys, replaced ones, compactions, and while snapshots are written.
+//! `bench apply`: measures the cost of a put and the duration of a turn in the state machine alone, without log or sockets. The
+//! workload covers inserts, overwrites, compactions and concurrent snapshots.
 
 use quorate_base::{Index, Nanos, Origin, Rng};
 use quorate_drive as drive;
 use quorate_pipeline::apply::{COMMANDS_PER_COPY, COMMANDS_PER_TURN};
-use quorate_pipeline::snapshots::VISITS;
+use quorate_pipeline::snapshots::RECORDS_PER_STEP;
 use quorate_realms::kv::ops::{Op, Put, Write};
-use quorate_realms::machine::{Applied, Machine};
-use quorate_realms::{Effects, Stamp, kv};
-use quorate_state::snapshot::{Slice, View};
-use quorate_state::table::KEYS_AHEAD;
+use quorate_realms::machine::{ApplyResult, Machine};
+use quorate_realms::{ApplyContext, Effects, kv};
+use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
+use quorate_state::table::PREFETCH_KEYS_MAX;
 use quorate_state::{Command, Envelope, RealmId};
 
 #[derive(clap::Args)]
@@ -18,65 +18,64 @@ pub struct Args {
     puts: u64,
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 100)]
     value: usize,
-    /// Commands in a batch.
+    /// Commands per batch.
     #[arg(long, default_value_t = 300)]
     batch: u64,
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Announce coming commands to the state, as the server does.
+    /// Prefetch the keys of upcoming commands, as the server does.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     foresee: bool,
-    /// Put each key once before any is replaced.
+    /// Insert every key once before the random puts begin.
     #[arg(long)]
     fill: bool,
-    /// Always write a snapshot, a slice of it after each turn.
+    /// Encode snapshots continuously, one step after each turn.
     #[arg(long)]
     snapshots: bool,
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    // The same settings for memory as in the server.
+    // Use the same memory settings as the server.
     drive::use_huge_pages();
-    drive::touch_ahead().map_err(|why| why.to_string())?;
-    let mut stage = Stage::new(&args);
+    drive::start_prefault_thread().map_err(|error| error.to_string())?;
+    let mut harness = ApplyHarness::new(&args);
     if args.fill {
-        stage.put_all(0..args.keys)?;
-        stage.report("new keys");
+        harness.put_all(0..args.keys)?;
+        harness.report("new keys");
     }
     let mut rng = Rng::new(args.seed);
-    stage.put_all((0..args.puts).map(|_| rng.below(args.keys)))?;
-    stage.report("any keys");
+    harness.put_all((0..args.puts).map(|_| rng.below(args.keys)))?;
+    harness.report("any keys");
     Ok(())
 }
 
-/// The state machine, driven as the apply stage drives it.
-struct Stage<'a> {
+/// Runs the state machine the way the apply stage does.
+struct ApplyHarness<'a> {
     args: &'a Args,
     machine: Machine,
     effects: Effects,
     index: u64,
     sequence: u64,
-    saving: Option<View>,
-    /// Seconds of CPU of each turn.
-    turns: Vec<f64>,
+    snapshot: Option<SnapshotEncoder>,
+    turn_cpu_secs: Vec<f64>,
     puts: u64,
 }
 
-impl Stage<'_> {
-    fn new(args: &Args) -> Stage<'_> {
+impl ApplyHarness<'_> {
+    fn new(args: &Args) -> ApplyHarness<'_> {
         let mut machine = Machine::new();
-        machine.lead(Nanos(0));
-        Stage {
+        machine.on_become_leader(Nanos(0));
+        ApplyHarness {
             args,
             machine,
-            effects: Effects::of(true),
+            effects: Effects::new(true),
             index: 0,
             sequence: 0,
-            saving: None,
-            turns: Vec::new(),
+            snapshot: None,
+            turn_cpu_secs: Vec::new(),
             puts: 0,
         }
     }
@@ -89,14 +88,14 @@ impl Stage<'_> {
             for key in keys.by_ref().take(self.args.batch as usize) {
                 self.push_put(key, &mut body);
             }
-            // Commands that timers propose, such as compactions.
-            self.machine.due(Nanos(self.index + 1), 1, &mut body);
+            // Append the commands that timers propose, such as compactions.
+            self.machine.poll_due_commands(Nanos(self.index + 1), 1, &mut body);
             let mut rest = &body[..];
             while !rest.is_empty() {
-                drive::heed();
-                let began = thread_cpu();
+                drive::check_heap_growth();
+                let start = thread_cpu_secs();
                 rest = self.turn(rest)?;
-                self.turns.push(thread_cpu() - began);
+                self.turn_cpu_secs.push(thread_cpu_secs() - start);
             }
         }
         Ok(())
@@ -118,62 +117,67 @@ impl Stage<'_> {
         envelope.write(&payload, body);
     }
 
-    /// Applies as much as the server does in one turn. Returns the rest.
+    /// Applies as many commands as the server does in one turn. Returns the unapplied rest of `body`.
     fn turn<'b>(&mut self, body: &'b [u8]) -> Result<&'b [u8], String> {
         self.index += 1;
-        let stamp =
-            Stamp { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..Stamp::default() };
-        let (mut rest, mut foreseen, mut done) = (body, body.len(), 0);
-        let before = self.machine.copied();
+        let ctx = ApplyContext {
+            index: Index(self.index),
+            wall_ms: 0,
+            ticks: Nanos(self.index),
+            ..ApplyContext::default()
+        };
+        let (mut rest, mut unprefetched_len, mut applied) = (body, body.len(), 0);
+        let copied_before = self.machine.copied_pages();
         let mut copied = 0;
-        while !rest.is_empty() && done + copied * COMMANDS_PER_COPY < COMMANDS_PER_TURN {
-            if self.args.foresee && rest.len() <= foreseen {
-                foreseen = rest.len() - self.machine.foresee(rest);
+        while !rest.is_empty() && applied + copied * COMMANDS_PER_COPY < COMMANDS_PER_TURN {
+            if self.args.foresee && rest.len() <= unprefetched_len {
+                unprefetched_len = rest.len() - self.machine.prefetch(rest);
             }
             // Counts page copies as often as the server does, and only while a snapshot is being written.
-            if self.saving.is_some() && done.is_multiple_of(KEYS_AHEAD) {
-                copied = (self.machine.copied() - before) as usize;
+            if self.snapshot.is_some() && applied.is_multiple_of(PREFETCH_KEYS_MAX) {
+                copied = (self.machine.copied_pages() - copied_before) as usize;
             }
-            let command = Command::take(&mut rest).ok_or("no command")?;
+            let command = Command::decode(&mut rest).ok_or("no command")?;
             while self
                 .machine
-                .apply(&stamp, &command, true, &mut self.effects)
-                .map_err(|why| why.to_string())?
-                == Applied::Again
+                .apply(&ctx, &command, true, &mut self.effects)
+                .map_err(|error| error.to_string())?
+                == ApplyResult::Pending
             {}
-            done += 1;
+            applied += 1;
         }
         self.machine.end_batch();
         if self.args.snapshots {
-            let saving = self.saving.get_or_insert_with(|| self.machine.freeze(stamp.index));
-            if matches!(saving.advance(VISITS), Slice::End) {
-                self.saving = None;
+            let snapshot = self.snapshot.get_or_insert_with(|| self.machine.freeze(ctx.index));
+            if matches!(snapshot.advance(RECORDS_PER_STEP), EncodeStep::End) {
+                self.snapshot = None;
             }
         }
         Ok(rest)
     }
 
-    fn report(&mut self, what: &str) {
-        let turns = &mut self.turns;
-        let mean = turns.iter().sum::<f64>() * 1e9 / self.puts as f64;
-        turns.sort_by(f64::total_cmp);
-        let at = |share: f64| turns[((turns.len() - 1) as f64 * share) as usize] * 1e6;
+    fn report(&mut self, label: &str) {
+        let turn_cpu_secs = &mut self.turn_cpu_secs;
+        let mean = turn_cpu_secs.iter().sum::<f64>() * 1e9 / self.puts as f64;
+        turn_cpu_secs.sort_by(f64::total_cmp);
+        let quantile_us =
+            |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
         let (records, bytes) = self.machine.size();
         println!(
-            "{what}: {mean:.0} ns per put; turns of {:.0} us in the middle, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
+            "{label}: {mean:.0} ns per put; turns of {:.0} us in the middle, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
              {records} records of {bytes} bytes in all",
-            at(0.5),
-            at(0.99),
-            at(0.999),
-            at(1.0),
+            quantile_us(0.5),
+            quantile_us(0.99),
+            quantile_us(0.999),
+            quantile_us(1.0),
         );
-        self.turns.clear();
+        self.turn_cpu_secs.clear();
         self.puts = 0;
     }
 }
 
-/// Seconds of CPU: other work on the machine does not count.
-fn thread_cpu() -> f64 {
+/// The CPU time of this thread. Unlike wall time, it excludes other work on the machine.
+fn thread_cpu_secs() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a timespec that outlives the call.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };

@@ -1,5 +1,5 @@
-//! *core*: sends commands through order, store, peer and apply on three nodes. A generator replaces the edge stage, so the cost
-//! of doors and clients is not included.
+//! `bench core`: sends commands through the order, store, peer and apply stages, by default on three nodes. A generator replaces
+//! the edge stage, so the result excludes the cost of doors and clients.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -12,62 +12,62 @@ use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
 use quorate_drive::config::Runtime;
-use quorate_drive::{self as drive, Dir, Doorbell, Files, Setup};
-use quorate_journal::{Expect, Params, format, open};
-use quorate_pipeline::edge::Lanes;
-use quorate_pipeline::node::{Core, Tuning};
-use quorate_pipeline::parcel::{EdgeIn, EdgeOut, Intake};
-use quorate_pipeline::station::{Ports, Station};
+use quorate_drive::{self as drive, DataDir, FileDisk, LoopSetup, LoopWaker};
+use quorate_journal::{ExpectedOwner, Params, format, open};
+use quorate_pipeline::edge::EdgeChannels;
+use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
+use quorate_pipeline::node::{CoreStages, Tuning};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_realms::register;
 use quorate_state::{Envelope, RealmId};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Folder for the nodes' logs; created, and removed at the end.
+    /// Directory for the nodes' logs. It is created at the start and removed at the end.
     #[arg(long, default_value = "core-bench-data")]
     data: PathBuf,
     #[arg(long, default_value_t = 3)]
     nodes: u8,
-    /// Outstanding commands, over all nodes.
+    /// Total number of outstanding commands across all nodes.
     #[arg(long, default_value_t = 1024)]
     outstanding: u64,
-    /// Payload bytes of a command.
+    /// Payload size of a command in bytes.
     #[arg(long, default_value_t = 128)]
     bytes: usize,
     #[arg(long, default_value_t = 5)]
     secs: u64,
-    /// Batches that may be undecided at the same time.
+    /// Maximum number of uncommitted batches.
     #[arg(long, default_value_t = 4)]
     in_flight: u64,
 }
 
-struct Bench {
-    core: Core,
-    lanes: Lanes,
+struct BenchNode {
+    core: CoreStages,
+    channels: EdgeChannels,
     origin: Origin,
     sent: u64,
-    done: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
     stop: Arc<AtomicU64>,
     outstanding: u64,
     payload: Vec<u8>,
     finished: bool,
 }
 
-impl Bench {
+impl BenchNode {
     fn generate(&mut self) {
-        while let Some(news) = self.lanes.from_apply.take() {
-            if let EdgeOut::Outcomes(outcomes) = news {
-                self.done.fetch_add(outcomes.items.len() as u64, Ordering::Relaxed);
+        while let Some(message) = self.channels.from_apply.try_recv() {
+            if let EdgeOut::Outcomes(outcomes) = message {
+                self.completed.fetch_add(outcomes.items.len() as u64, Ordering::Relaxed);
             }
         }
-        while self.lanes.from_order.take().is_some() {}
-        let missing = self.outstanding - (self.sent - self.done.load(Ordering::Relaxed));
-        if missing == 0 || self.lanes.to_order.room() == 0 {
+        while self.channels.from_order.try_recv().is_some() {}
+        let free_slots = self.outstanding - (self.sent - self.completed.load(Ordering::Relaxed));
+        if free_slots == 0 || self.channels.to_order.free_slots() == 0 {
             return;
         }
-        let first = self.sent + 1;
-        let mut commands = Vec::with_capacity(missing as usize * (self.payload.len() + 64));
-        for _ in 0..missing {
+        let first_sequence = self.sent + 1;
+        let mut commands = Vec::with_capacity(free_slots as usize * (self.payload.len() + 64));
+        for _ in 0..free_slots {
             self.sent += 1;
             let envelope = Envelope {
                 realm: RealmId::Register as u8,
@@ -78,12 +78,12 @@ impl Bench {
             };
             envelope.write(&self.payload, &mut commands);
         }
-        let intake = Intake { origin: self.origin, first, count: missing as u32, commands };
-        self.lanes.to_order.send(EdgeIn::Intake(intake));
+        let proposals = Proposals { origin: self.origin, first_sequence, count: free_slots as u32, commands };
+        self.channels.to_order.send(EdgeIn::Proposals(proposals));
     }
 }
 
-impl Station for Bench {
+impl StageGroup for BenchNode {
     fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
         self.core.stages(None).on_net(now, event, ports);
     }
@@ -94,19 +94,19 @@ impl Station for Bench {
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
         self.generate();
-        let turn = self.core.stages(None).round(now, ports);
+        let turn = self.core.stages(None).run_round(now, ports);
         self.generate();
-        self.finished = self.stop.load(Ordering::Relaxed) != 0 || self.core.order.halted().is_some();
+        self.finished = self.stop.load(Ordering::Relaxed) != 0 || self.core.order.halt_reason().is_some();
         Turn { deadline: turn.deadline.min(now.plus(Nanos::from_millis(50))), ..turn }
     }
 
-    fn on_bell(&mut self) {}
+    fn on_wake(&mut self) {}
 
     fn is_quiet(&mut self) -> bool {
         false
     }
 
-    fn awaits_sent(&self) -> bool {
+    fn is_blocked_on_send(&self) -> bool {
         true
     }
 
@@ -120,35 +120,35 @@ impl Station for Bench {
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let text = |e: &dyn std::fmt::Display| e.to_string();
+    let to_text = |e: &dyn std::fmt::Display| e.to_string();
     let listeners: Vec<TcpListener> = (0..args.nodes)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
         .collect::<Result<_, _>>()
-        .map_err(|e| text(&e))?;
+        .map_err(|e| to_text(&e))?;
     let addresses: Vec<SocketAddr> = listeners.iter().map(|l| l.local_addr().expect("bound")).collect();
     let members = addresses.iter().enumerate();
     let config = Membership::new(
         members
-            .map(|(at, a)| {
-                let id = at as u8 + 1;
-                Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, a.to_string())
+            .map(|(index, address)| {
+                let id = index as u8 + 1;
+                Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, address.to_string())
             })
             .collect(),
     );
     let stop = Arc::new(AtomicU64::new(0));
     let mut counts = Vec::new();
     let mut threads = Vec::new();
-    for (at, listener) in listeners.into_iter().enumerate() {
-        let id = NodeId(at as u8 + 1);
-        let done = Arc::new(AtomicU64::new(0));
-        counts.push(done.clone());
+    for (index, listener) in listeners.into_iter().enumerate() {
+        let id = NodeId(index as u8 + 1);
+        let completed = Arc::new(AtomicU64::new(0));
+        counts.push(completed.clone());
         let (stop, config) = (stop.clone(), config.clone());
         let path = args.data.join(format!("node-{id}"));
         let (nodes, bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
         let outstanding = args.outstanding / nodes;
         threads.push(std::thread::spawn(move || {
-            let dir = Arc::new(Dir::open(&path).expect("data directory"));
-            let mut files = Files::new(dir.clone());
+            let dir = Arc::new(DataDir::open(&path).expect("data directory"));
+            let mut files = FileDisk::new(dir.clone());
             let params = Params::default();
             format(
                 &mut files,
@@ -159,57 +159,69 @@ pub fn run(args: Args) -> Result<(), String> {
                 &params,
             )
             .expect("format");
-            let opened = open(&mut files, &params, Expect::default(), 0).expect("open");
-            let origin = Origin::new(id, 0, opened.marks.boot);
+            let journal = open(&mut files, &params, ExpectedOwner::default(), 0).expect("open");
+            let origin = Origin::new(id, 0, journal.hard_state.boot);
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
-            tuning.order.in_flight = in_flight;
-            let (core, mut ends, _admin) =
-                Core::new(drive::now(), opened, &mut files, &tuning, 1).expect("wire");
-            let bell = Doorbell::new().expect("doorbell");
-            let setup =
-                Setup { listeners: vec![(Listener::PEERS, listener)], dir: Some(dir), ..Setup::new(bell) };
-            let mut payload = register::write(7, 7);
+            tuning.order.in_flight_max = in_flight;
+            let (core, mut edge_channels, _admin) =
+                CoreStages::new(drive::now(), journal, &mut files, &tuning, 1).expect("wire");
+            let waker = LoopWaker::new().expect("doorbell");
+            let setup = LoopSetup {
+                listeners: vec![(Listener::PEERS, listener)],
+                dir: Some(dir),
+                ..LoopSetup::new(waker)
+            };
+            let mut payload = register::encode_write(7, 7);
             payload.resize(bytes, 0);
-            let lanes = ends.remove(0);
-            let bench =
-                Bench { core, lanes, origin, sent: 0, done, stop, outstanding, payload, finished: false };
+            let channels = edge_channels.remove(0);
+            let bench = BenchNode {
+                core,
+                channels,
+                origin,
+                sent: 0,
+                completed,
+                stop,
+                outstanding,
+                payload,
+                finished: false,
+            };
             let bench = drive::run(Runtime::Ring, setup, bench).expect("loop");
             let status = bench.core.order.status(drive::now());
-            (status, cpu_seconds())
+            (status, thread_cpu_secs())
         }));
     }
     let total = || counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
-    let began = Instant::now();
-    while total() == 0 && began.elapsed() < Duration::from_secs(10) {
+    let start = Instant::now();
+    while total() == 0 && start.elapsed() < Duration::from_secs(10) {
         std::thread::sleep(Duration::from_millis(10));
     }
     std::thread::sleep(Duration::from_secs(1));
-    let (before, cpu, at) = (total(), process_cpu(), Instant::now());
+    let (ops_before, cpu, index) = (total(), process_cpu_secs(), Instant::now());
     std::thread::sleep(Duration::from_secs(args.secs));
-    let (ops, cpu, secs) = (total() - before, process_cpu() - cpu, at.elapsed().as_secs_f64());
+    let (ops, cpu, secs) = (total() - ops_before, process_cpu_secs() - cpu, index.elapsed().as_secs_f64());
     stop.store(1, Ordering::Relaxed);
     let mut batches = 0;
     for thread in threads {
         let (status, _) = thread.join().expect("node thread");
         batches = batches.max(status.commit.0);
-        if let Some(why) = status.halted {
-            return Err(why);
+        if let Some(error) = status.halt_reason {
+            return Err(error);
         }
     }
     println!("{:.0} commands/s, {:.2} us CPU each over all nodes", ops as f64 / secs, cpu * 1e6 / ops as f64);
     println!("{batches} batches in all, {:.0} commands each", total() as f64 / batches as f64);
-    std::fs::remove_dir_all(&args.data).map_err(|e| text(&e))
+    std::fs::remove_dir_all(&args.data).map_err(|e| to_text(&e))
 }
 
-fn cpu_seconds() -> f64 {
-    clock(libc::CLOCK_THREAD_CPUTIME_ID)
+fn thread_cpu_secs() -> f64 {
+    clock_secs(libc::CLOCK_THREAD_CPUTIME_ID)
 }
 
-fn process_cpu() -> f64 {
-    clock(libc::CLOCK_PROCESS_CPUTIME_ID)
+fn process_cpu_secs() -> f64 {
+    clock_secs(libc::CLOCK_PROCESS_CPUTIME_ID)
 }
 
-fn clock(id: libc::clockid_t) -> f64 {
+fn clock_secs(id: libc::clockid_t) -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a timespec that outlives the call.
     unsafe { libc::clock_gettime(id, &mut time) };

@@ -1,27 +1,27 @@
-//! `bench seal` and `bench recover`: the speed of the log without a disk.
+//! `bench seal` and `bench recover`: measure the speed of the log without disk I/O.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Media};
+use quorate_base::ports::{BlockingDisk, Disk, DiskEvent, DiskFault, File};
 use quorate_base::{
     Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE,
-    sum,
+    checksum,
 };
-use quorate_journal::parcel::{StoreIn, StoreOut};
-use quorate_journal::{self as journal, Batch, Builder, Expect, Params};
-use quorate_pipeline::lane::lane;
+use quorate_journal::message::{StoreIn, StoreOut};
+use quorate_journal::{self as journal, Batch, BatchBuilder, ExpectedOwner, Params};
+use quorate_pipeline::channel::channel;
 use quorate_pipeline::store::Store;
 
 const CLUSTER: ClusterId = ClusterId(0xbe);
 
 #[derive(clap::Args)]
 pub struct SealArgs {
-    /// Bytes of a batch.
+    /// Batch size in bytes.
     #[arg(long, default_value_t = 64 << 10)]
     batch: usize,
-    /// Bytes of a record; each is copied into the batch separately.
+    /// Record size in bytes. Each record is copied into the batch separately.
     #[arg(long, default_value_t = 100)]
     record: usize,
     #[arg(long, default_value_t = 2.0)]
@@ -29,7 +29,7 @@ pub struct SealArgs {
 }
 
 /// Runs `work` for about `secs`; returns bytes per second.
-fn rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
+fn measure_rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
     (0..50).for_each(|_| work());
     let (start, mut rounds) = (Instant::now(), 0u64);
     while start.elapsed() < Duration::from_secs_f64(secs) {
@@ -39,18 +39,19 @@ fn rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
     rounds as f64 * bytes as f64 / start.elapsed().as_secs_f64()
 }
 
-/// Alternates the two measurements, so that a change of the machine's speed affects both.
+/// Compares the throughput of sealing batches with plain CRC32C. The two measurements alternate, so that changes in machine speed
+/// affect both.
 pub fn seal(args: SealArgs) -> Result<(), String> {
     let record = vec![7u8; args.record.next_multiple_of(16)];
     let count = args.batch / record.len();
     let bytes = count * record.len();
-    let plain = vec![5u8; bytes];
-    let (mut sealing, mut summing) = (Vec::new(), Vec::new());
+    let data = vec![5u8; bytes];
+    let (mut seal_rates, mut checksum_rates) = (Vec::new(), Vec::new());
     for _ in 0..5 {
         let mut prev = Chain(1);
         let mut index = Index(1);
-        sealing.push(rate(args.secs / 10.0, bytes, || {
-            let mut builder = Builder::with_capacity(bytes + journal::BATCH_HEAD);
+        seal_rates.push(measure_rate(args.secs / 10.0, bytes, || {
+            let mut builder = BatchBuilder::with_capacity(bytes + journal::BATCH_HEADER_BYTES);
             for _ in 0..count {
                 builder.push(&record, 1);
             }
@@ -58,13 +59,13 @@ pub fn seal(args: SealArgs) -> Result<(), String> {
             (prev, index) = (batch.chain(), index.next());
             black_box(&batch);
         }));
-        summing.push(rate(args.secs / 10.0, bytes, || {
-            black_box(sum::crc32c(black_box(&plain)));
+        checksum_rates.push(measure_rate(args.secs / 10.0, bytes, || {
+            black_box(checksum::crc32c(black_box(&data)));
         }));
     }
-    sealing.sort_by(f64::total_cmp);
-    summing.sort_by(f64::total_cmp);
-    let (seal, crc) = (sealing[2] / 1e9, summing[2] / 1e9);
+    seal_rates.sort_by(f64::total_cmp);
+    checksum_rates.sort_by(f64::total_cmp);
+    let (seal, crc) = (seal_rates[2] / 1e9, checksum_rates[2] / 1e9);
     println!(
         "batch of {bytes} bytes, records of {} bytes (padded to {}), median of 5",
         args.record,
@@ -78,34 +79,34 @@ pub fn seal(args: SealArgs) -> Result<(), String> {
 
 #[derive(clap::Args)]
 pub struct RecoverArgs {
-    /// MiB of log.
+    /// Log size in MiB.
     #[arg(long, default_value_t = 1024)]
     mib: usize,
-    /// Bytes of a batch.
+    /// Batch size in bytes.
     #[arg(long, default_value_t = 64 << 10)]
     batch: usize,
 }
 
-/// Files in memory; a write is done at once.
+/// An in-memory disk whose writes complete immediately.
 #[derive(Default)]
-struct Memory {
+struct MemoryDisk {
     files: BTreeMap<File, Vec<u8>>,
-    news: Vec<DiskEvent>,
+    events: Vec<DiskEvent>,
 }
 
-impl Memory {
+impl MemoryDisk {
     fn put(&mut self, file: File, offset: u64, block: &Block) {
-        let into = self.files.get_mut(&file).expect("written after it was created");
-        into[offset as usize..offset as usize + block.padded().len()].copy_from_slice(block.padded());
+        let buf = self.files.get_mut(&file).expect("written after it was created");
+        buf[offset as usize..offset as usize + block.padded().len()].copy_from_slice(block.padded());
     }
 }
 
-impl Media for Memory {
+impl BlockingDisk for MemoryDisk {
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
         Ok(self.files.iter().map(|(file, bytes)| (*file, bytes.len() as u64)).collect())
     }
-    fn read(&mut self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault> {
-        into.copy_from_slice(&self.files[&file][offset as usize..offset as usize + into.len()]);
+    fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        buf.copy_from_slice(&self.files[&file][offset as usize..offset as usize + buf.len()]);
         Ok(())
     }
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
@@ -122,84 +123,84 @@ impl Media for Memory {
     }
 }
 
-impl Disk for Memory {
+impl Disk for MemoryDisk {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
         self.put(file, offset, &block);
-        self.news.push(DiskEvent::Written { token, result: Ok(()) });
+        self.events.push(DiskEvent::Written { token, result: Ok(()) });
     }
     fn read(&mut self, _: u64, _: File, _: u64, _: usize) {
         unreachable!("nothing is read back here");
     }
     fn create(&mut self, token: u64, file: File, len: u64) {
         self.files.insert(file, vec![0; len as usize]);
-        self.news.push(DiskEvent::Created { token, result: Ok(()) });
+        self.events.push(DiskEvent::Created { token, result: Ok(()) });
     }
-    fn end(&mut self, _: u64, _: File, _: u64) {
+    fn truncate(&mut self, _: u64, _: File, _: u64) {
         unreachable!("only snapshots end")
     }
-    fn release(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
+    fn punch_holes(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
         unreachable!("only page files release space")
     }
     fn remove(&mut self, token: u64, file: File) {
         self.files.remove(&file);
-        self.news.push(DiskEvent::Removed { token, result: Ok(()) });
+        self.events.push(DiskEvent::Removed { token, result: Ok(()) });
     }
 }
 
-/// Writes a log through the store stage, then opens the image.
+/// Writes an in-memory log through the store stage, then measures its recovery time.
 pub fn recover(args: RecoverArgs) -> Result<(), String> {
     let params = Params { segments_max: 4096, ..Params::default() };
-    let mut disk = Memory::default();
-    let fail = |error: journal::OpenError| error.to_string();
+    let mut disk = MemoryDisk::default();
+    let to_text = |error: journal::OpenError| error.to_string();
     journal::format(
         &mut disk,
         CLUSTER,
         MemberId { id: NodeId(1), incarnation: Incarnation(1) },
-        Membership::of_voters(3),
+        Membership::with_voters(3),
         BootCount(0),
         &params,
     )
-    .map_err(fail)?;
-    let opened = journal::open(&mut disk, &params, Expect::default(), 0).map_err(fail)?;
-    let (mut to, rx) = lane(64);
-    let (tx, mut from) = lane(64);
+    .map_err(to_text)?;
+    let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0).map_err(to_text)?;
+    let (mut to_store, rx) = channel(64);
+    let (tx, mut from_store) = channel(64);
     let mut store = Store::new(opened.log, Vec::new(), rx, tx);
-    let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEAD];
+    let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEADER_BYTES];
     let (mut prev, mut index, mut durable) = (Chain(0), Index(1), Index(0));
-    let total = (args.mib << 20) / (body.len() + journal::BATCH_HEAD).next_multiple_of(PAGE);
+    let total = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
     while durable.0 < total as u64 {
-        while to.room() > 1 && index.0 <= total as u64 {
-            let mut builder = Builder::with_capacity(args.batch);
+        while to_store.free_slots() > 1 && index.0 <= total as u64 {
+            let mut builder = BatchBuilder::with_capacity(args.batch);
             builder.push(&body, 1);
             let batch: Batch = builder.seal(CLUSTER, Epoch(1), index, prev, 0, 1, Nanos(1));
             (prev, index) = (batch.chain(), index.next());
-            to.send(StoreIn::Append { epoch: Epoch(1), batch });
+            to_store.send(StoreIn::Append { epoch: Epoch(1), batch });
         }
         store.turn(Nanos(1), &mut disk);
-        for event in std::mem::take(&mut disk.news) {
+        for event in std::mem::take(&mut disk.events) {
             store.on_disk(Nanos(1), event, &mut disk);
         }
-        while let Some(out) = from.take() {
-            match out {
-                StoreOut::Durable { upto, .. } => durable = upto,
-                StoreOut::Failed(fault) => return Err(fault.to_string()),
+        while let Some(message) = from_store.try_recv() {
+            match message {
+                StoreOut::Durable { up_to, .. } => durable = up_to,
+                StoreOut::Failed(error) => return Err(error.to_string()),
                 _ => {}
             }
         }
     }
     drop(store);
-    let image: usize = disk.files.values().map(Vec::len).sum();
+    let image_bytes: usize = disk.files.values().map(Vec::len).sum();
     let mut times = Vec::new();
     for _ in 0..3 {
         let start = Instant::now();
-        let opened = journal::open(&mut disk, &params, Expect::default(), 0).map_err(fail)?;
+        let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0).map_err(to_text)?;
         times.push(start.elapsed().as_secs_f64());
-        if opened.report.present != total as u64 || !opened.report.unknown.is_empty() {
+        if opened.report.present_slots != total as u64 || !opened.report.unknown_slots.is_empty() {
             return Err(format!("{total} batches were written, recovery found {:?}", opened.report));
         }
     }
     times.sort_by(f64::total_cmp);
-    println!("{total} batches of {} bytes, {} MiB of segments in memory", args.batch, image >> 20);
+    println!("{total} batches of {} bytes, {} MiB of segments in memory", args.batch, image_bytes >> 20);
     println!("opened in {:.3} s (median of 3, worst {:.3} s)", times[1], times[2]);
     Ok(())
 }

@@ -1,15 +1,15 @@
-//! Programs that measure what the machine can do without the server, and the parts of the server alone.
+//! Benchmarks of the machine's raw limits and of individual server components.
 
 mod append;
 mod apply;
 mod core;
 mod echo;
+mod fanout;
 mod fuzz;
 mod hollow;
 mod journal;
 mod pages;
 mod table;
-mod tell;
 
 use clap::{Parser, Subcommand};
 
@@ -24,23 +24,23 @@ struct Args {
 enum Command {
     /// Measure the ordered store and the kv realm without a server.
     Table(table::Args),
-    /// Measure synced direct writes: ways to sync, two sizes, one to eight in flight.
+    /// Measure synced direct writes for each sync method, with two sizes and one to eight writes in flight.
     Append(append::Args),
-    /// Measure a synced log beside writes and reads of pages, and the plain limits of the disk.
+    /// Measure synced log writes during concurrent page I/O, and the raw limits of the disk.
     Pages(pages::Args),
-    /// Send every frame back, on the server's own loop with nothing behind it: the lower bound for every door.
+    /// Echo frames on the server's event loop, as a lower bound on the cost of any door.
     Echo(echo::Args),
-    /// Send a few bytes on each of thousands of connections, without a server: the lower bound for fan-out.
-    Tell(tell::Args),
+    /// Send a few bytes on each of thousands of connections, as a lower bound on the cost of fan-out.
+    Tell(fanout::Args),
     /// Apply puts to the state machine alone.
     Apply(apply::Args),
-    /// Run three nodes that do the least for a durable write: the limit that the server is measured against.
+    /// Run three nodes that do the minimum work for a durable write, as a baseline for the server.
     Hollow(hollow::Args),
-    /// Send commands through three nodes without doors: the cost of agreement, log and state.
+    /// Send commands through three nodes without doors, to measure the cost of consensus, log and state machine.
     Core(core::Args),
     /// Seal batches of small records, and compare that with plain CRC32C.
     Seal(journal::SealArgs),
-    /// Open a log that is kept in memory.
+    /// Measure the recovery time of an in-memory log.
     Recover(journal::RecoverArgs),
     /// Feed damaged input to a decoder.
     Fuzz(fuzz::Args),
@@ -52,7 +52,7 @@ fn main() {
         Command::Append(args) => append::run(args),
         Command::Pages(args) => pages::run(args),
         Command::Echo(args) => echo::run(args),
-        Command::Tell(args) => tell::run(args),
+        Command::Tell(args) => fanout::run(args),
         Command::Apply(args) => apply::run(args),
         Command::Hollow(args) => hollow::run(args),
         Command::Core(args) => core::run(args),
@@ -60,8 +60,8 @@ fn main() {
         Command::Recover(args) => journal::recover(args),
         Command::Fuzz(args) => fuzz::run(args),
     };
-    if let Err(text) = result {
-        eprintln!("bench: {text}");
+    if let Err(error) = result {
+        eprintln!("bench: {error}");
         std::process::exit(1);
     }
 }

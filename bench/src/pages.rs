@@ -1,4 +1,4 @@
-//! Measures whether a disk can take a log, checkpoints and reads of leaves at the same time. No code of the replica runs.
+//! Measures whether a disk can sustain log writes, checkpoint writes and leaf reads at the same time. No replica code runs.
 //!
 //! All files are written once before the first case, so no case allocates space. Every request is direct, and every write is
 //! synced. Each request in flight has a thread of its own. The program prints one JSON object for each case.
@@ -18,38 +18,38 @@ use serde_json::{Value, json};
 
 const PAGE: u64 = 4096;
 const MIB: u64 = 1 << 20;
-const LOG_FILE: u64 = 256 * MIB;
-/// The log gets records of this size at a steady rate.
-const RECORD: u64 = 1000;
+const LOG_FILE_BYTES: u64 = 256 * MIB;
+/// The size of a log record. Records arrive at a constant rate.
+const RECORD_BYTES: u64 = 1000;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Folder for the scratch files, on the disk to be measured.
+    /// Directory for the scratch files, on the disk to be measured.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Seconds per case.
     #[arg(long, default_value_t = 5.0)]
     secs: f64,
-    /// MiB of the page file.
+    /// Size of the page file in MiB.
     #[arg(long, default_value_t = 2048)]
     mib: u64,
-    /// MB of log per second.
+    /// Log write rate in MB per second.
     #[arg(long, default_value_t = 22.0)]
     log_rate: f64,
-    /// Run only the cases that decide between strips and holes.
+    /// Run only the cases that compare whole-extent writes with scattered 4 KiB writes.
     #[arg(long)]
     main_cases: bool,
 }
 
-/// Requests of one kind to the page file.
+/// A stream of reads or writes to the page file.
 #[derive(Clone, Copy)]
 struct Stream {
-    /// A request has this size, or with `ragged` one page more in half of the cases.
+    /// The request size. With `varies_size`, half of the requests are one page larger.
     bytes: u64,
-    ragged: bool,
+    varies_size: bool,
     random: bool,
     depth: u64,
-    /// Bytes per second. Without a rate, the stream takes what the disk gives.
+    /// The target rate in bytes per second, or `None` to run as fast as the disk allows.
     rate: Option<f64>,
 }
 
@@ -61,141 +61,143 @@ struct Case {
 }
 
 fn cases(args: &Args) -> Vec<Case> {
-    let ordered = Stream { bytes: MIB, ragged: false, random: false, depth: 4, rate: None };
-    let pages = Stream { bytes: PAGE, random: true, depth: 64, ..ordered };
-    let leaves = Stream { ragged: true, ..pages };
+    let sequential = Stream { bytes: MIB, varies_size: false, random: false, depth: 4, rate: None };
+    let pages = Stream { bytes: PAGE, random: true, depth: 64, ..sequential };
+    let leaves = Stream { varies_size: true, ..pages };
     let mut cases = Vec::new();
     let mut add = |name: &str, log, writes, reads| cases.push(Case { name: name.into(), log, writes, reads });
     if !args.main_cases {
-        add("sequential writes", false, Some(ordered), None);
-        add("sequential reads", false, None, Some(ordered));
-        add("sequential writes and reads", false, Some(ordered), Some(ordered));
+        add("sequential writes", false, Some(sequential), None);
+        add("sequential reads", false, None, Some(sequential));
+        add("sequential writes and reads", false, Some(sequential), Some(sequential));
         add("random writes of 4 KiB", false, Some(pages), None);
     }
     add("random reads of 4 KiB", false, None, Some(pages));
     add("log alone", true, None, None);
     for factor in [2.3, 3.9] {
         let rate = Some(factor * args.log_rate * 1e6);
-        let strips = |bytes| Stream { bytes, depth: 2, rate, ..pages };
-        for (what, writes) in [
-            ("strips of 256 KiB", strips(MIB / 4)),
-            ("strips of 1 MiB", strips(MIB)),
+        let extents = |bytes| Stream { bytes, depth: 2, rate, ..pages };
+        for (label, writes) in [
+            ("strips of 256 KiB", extents(MIB / 4)),
+            ("strips of 1 MiB", extents(MIB)),
             ("holes of 4 KiB", Stream { rate, ..pages }),
         ] {
             if !args.main_cases {
-                add(&format!("log, {what} at {factor} x"), true, Some(writes), None);
+                add(&format!("log, {label} at {factor} x"), true, Some(writes), None);
             }
-            add(&format!("log, {what} at {factor} x, reads"), true, Some(writes), Some(leaves));
+            add(&format!("log, {label} at {factor} x, reads"), true, Some(writes), Some(leaves));
         }
-        // A start can pace its reads. This case shows whether the log then keeps its latency.
+        // A starting node can throttle its reads. This case shows whether throttling keeps the log latency low.
         if !args.main_cases {
             let paced = Stream { rate: Some(10_000.0 * PAGE as f64), ..leaves };
             let name = format!("log, strips of 256 KiB at {factor} x, 10,000 reads/s");
-            add(&name, true, Some(strips(MIB / 4)), Some(paced));
+            add(&name, true, Some(extents(MIB / 4)), Some(paced));
         }
     }
     cases
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let fault =
+    let describe_error =
         |e: io::Error| format!("{}: {e}; pass --dir of a disk that takes O_DIRECT", args.dir.display());
     if args.mib == 0 || args.secs <= 0.0 || args.log_rate <= 0.0 {
         return Err("--mib, --secs and --log-rate must be above 0".into());
     }
-    let log = scratch(&args.dir, LOG_FILE).map_err(fault)?;
-    let pages = scratch(&args.dir, args.mib * MIB).map_err(fault)?;
+    let log = create_scratch_file(&args.dir, LOG_FILE_BYTES).map_err(describe_error)?;
+    let pages = create_scratch_file(&args.dir, args.mib * MIB).map_err(describe_error)?;
     for case in cases(&args) {
-        // A disk that is limited by a budget recovers from the case before.
+        // Let a rate-limited disk refill its burst budget after the previous case.
         thread::sleep(Duration::from_millis(500));
-        println!("{}", measure(&args, &case, &log, &pages).map_err(fault)?);
+        println!("{}", measure(&args, &case, &log, &pages).map_err(describe_error)?);
     }
     Ok(())
 }
 
 /// Makes a file of random bytes. The file has no name, so it disappears when the program ends.
-fn scratch(dir: &Path, size: u64) -> io::Result<File> {
+fn create_scratch_file(dir: &Path, size: u64) -> io::Result<File> {
     let flags = libc::O_DIRECT | libc::O_DSYNC | libc::O_TMPFILE;
     let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(dir)?;
-    let block = noise(8 * MIB, &mut Rng::new(size));
-    for at in (0..size).step_by(block.len()) {
-        file.write_all_at(block.bytes(), at)?;
+    let block = random_block(8 * MIB, &mut Rng::new(size));
+    for offset in (0..size).step_by(block.len()) {
+        file.write_all_at(block.bytes(), offset)?;
     }
     Ok(file)
 }
 
-fn noise(bytes: u64, rng: &mut Rng) -> BlockMut {
+fn random_block(bytes: u64, rng: &mut Rng) -> BlockMut {
     let mut block = BlockMut::zeroed(bytes as usize);
     block.bytes_mut().chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.next_u64().to_le_bytes()));
     block
 }
 
-/// The time in which a case runs.
+/// The time interval during which a case runs.
 #[derive(Clone, Copy)]
 struct Window {
-    begin: Instant,
+    start: Instant,
     end: Instant,
 }
 
 impl Window {
-    /// Waits until the schedule has reached this second. Returns false if the case is over by then.
-    fn reach(self, secs: f64) -> bool {
-        let due = self.begin + Duration::from_secs_f64(secs);
-        thread::sleep(due.min(self.end).saturating_duration_since(Instant::now()));
+    /// Sleeps until `secs` after the start of the window. Returns false if the window has ended by then.
+    fn sleep_until(self, secs: f64) -> bool {
+        let wake_time = self.start + Duration::from_secs_f64(secs);
+        thread::sleep(wake_time.min(self.end).saturating_duration_since(Instant::now()));
         Instant::now() < self.end
     }
 }
 
-struct Tally {
+struct IoStats {
     requests: u64,
     bytes: u64,
-    micros: Histogram<u64>,
+    latency_us: Histogram<u64>,
 }
 
-impl Tally {
-    fn new() -> Tally {
-        let micros = Histogram::new_with_bounds(1, 600_000_000, 3).expect("3 digits");
-        Tally { requests: 0, bytes: 0, micros }
+impl IoStats {
+    fn new() -> IoStats {
+        let latency_us = Histogram::new_with_bounds(1, 600_000_000, 3).expect("3 digits");
+        IoStats { requests: 0, bytes: 0, latency_us }
     }
 
-    fn json(&self, secs: f64) -> Value {
+    fn to_json(&self, secs: f64) -> Value {
         json!({
             "requests_per_s": (self.requests as f64 / secs).round(),
             "bytes_per_s": (self.bytes as f64 / secs).round(),
-            "p50_us": self.micros.value_at_quantile(0.5),
-            "p99_us": self.micros.value_at_quantile(0.99),
-            "p999_us": self.micros.value_at_quantile(0.999),
-            "max_us": self.micros.max(),
+            "p50_us": self.latency_us.value_at_quantile(0.5),
+            "p99_us": self.latency_us.value_at_quantile(0.99),
+            "p999_us": self.latency_us.value_at_quantile(0.999),
+            "max_us": self.latency_us.max(),
         })
     }
 }
 
 fn measure(args: &Args, case: &Case, log: &File, pages: &File) -> io::Result<Value> {
-    // The threads get a moment to start.
-    let begin = Instant::now() + Duration::from_millis(100);
-    let window = Window { begin, end: begin + Duration::from_secs_f64(args.secs) };
+    // Give the threads time to start.
+    let start = Instant::now() + Duration::from_millis(100);
+    let window = Window { start, end: start + Duration::from_secs_f64(args.secs) };
     let size = args.mib * MIB;
-    let turns = [AtomicU64::new(0), AtomicU64::new(0)];
+    let counters = [AtomicU64::new(0), AtomicU64::new(0)];
     thread::scope(|scope| {
         let mut groups = Vec::new();
         if case.log {
-            groups.push(("log", vec![scope.spawn(move || append(log, args.log_rate * 1e6, window))]));
+            groups.push(("log", vec![scope.spawn(move || run_log_writer(log, args.log_rate * 1e6, window))]));
         }
-        for (write, stream, turn) in [(true, case.writes, &turns[0]), (false, case.reads, &turns[1])] {
+        for (is_write, stream, counter) in
+            [(true, case.writes, &counters[0]), (false, case.reads, &counters[1])]
+        {
             let Some(stream) = stream else { continue };
-            let spawn = |_| scope.spawn(move || request(pages, size, stream, write, turn, window));
-            groups.push((if write { "writes" } else { "reads" }, (0..stream.depth).map(spawn).collect()));
+            let spawn = |_| scope.spawn(move || run_stream(pages, size, stream, is_write, counter, window));
+            groups.push((if is_write { "writes" } else { "reads" }, (0..stream.depth).map(spawn).collect()));
         }
         let mut row = json!({ "case": case.name, "secs": args.secs });
         for (name, threads) in groups {
-            let mut sum = Tally::new();
+            let mut total = IoStats::new();
             for thread in threads {
-                let tally = thread.join().expect("no thread panics")?;
-                sum.requests += tally.requests;
-                sum.bytes += tally.bytes;
-                sum.micros += tally.micros;
+                let stats = thread.join().expect("no thread panics")?;
+                total.requests += stats.requests;
+                total.bytes += stats.bytes;
+                total.latency_us += stats.latency_us;
             }
-            row[name] = sum.json(args.secs);
+            row[name] = total.to_json(args.secs);
         }
         if let Some(rate) = case.writes.and_then(|stream| stream.rate) {
             row["writes"]["wanted_bytes_per_s"] = json!(rate.round());
@@ -204,58 +206,58 @@ fn measure(args: &Args, case: &Case, log: &File, pages: &File) -> io::Result<Val
     })
 }
 
-/// Writes the log. Each write takes all records that are due, and at most one write begins in a millisecond. The latency of a
-/// record counts from the time at which it was due, so a stall counts for every record that it delays.
-fn append(file: &File, rate: f64, window: Window) -> io::Result<Tally> {
-    let (block, mut tally) = (noise(MIB, &mut Rng::new(1)), Tally::new());
-    let gap = RECORD as f64 / rate;
-    let (mut written, mut at, mut next) = (0, 0, 0.001);
-    while window.reach(next) {
-        let now = window.begin.elapsed().as_secs_f64();
-        let records = ((now / gap) as u64 - written).min(MIB / RECORD);
-        let len = (records * RECORD).next_multiple_of(PAGE);
-        at = if at + len > LOG_FILE { 0 } else { at };
-        file.write_all_at(&block.bytes()[..len as usize], at)?;
-        let done = window.begin.elapsed().as_secs_f64();
+/// Writes the log, starting at most one write per millisecond. Each write contains the records that are due. A record's latency
+/// is measured from its due time, so a stall counts against every record that it delays.
+fn run_log_writer(file: &File, rate: f64, window: Window) -> io::Result<IoStats> {
+    let (block, mut stats) = (random_block(MIB, &mut Rng::new(1)), IoStats::new());
+    let interval_secs = RECORD_BYTES as f64 / rate;
+    let (mut written, mut offset, mut next_write_secs) = (0, 0, 0.001);
+    while window.sleep_until(next_write_secs) {
+        let now = window.start.elapsed().as_secs_f64();
+        let records = ((now / interval_secs) as u64 - written).min(MIB / RECORD_BYTES);
+        let len = (records * RECORD_BYTES).next_multiple_of(PAGE);
+        offset = if offset + len > LOG_FILE_BYTES { 0 } else { offset };
+        file.write_all_at(&block.bytes()[..len as usize], offset)?;
+        let done_secs = window.start.elapsed().as_secs_f64();
         for record in written..written + records {
-            tally.micros.saturating_record(((done - record as f64 * gap) * 1e6) as u64);
+            stats.latency_us.saturating_record(((done_secs - record as f64 * interval_secs) * 1e6) as u64);
         }
-        tally.requests += 1;
-        tally.bytes += records * RECORD;
-        (written, at, next) = (written + records, at + len, now + 0.001);
+        stats.requests += 1;
+        stats.bytes += records * RECORD_BYTES;
+        (written, offset, next_write_secs) = (written + records, offset + len, now + 0.001);
     }
-    Ok(tally)
+    Ok(stats)
 }
 
-/// Keeps one request of a stream in flight. The threads of a stream take their turns from one counter.
-fn request(
+/// Keeps one request of a stream in flight. The threads of the stream take sequence numbers from the shared `counter`.
+fn run_stream(
     file: &File,
     size: u64,
     stream: Stream,
-    write: bool,
-    turns: &AtomicU64,
+    is_write: bool,
+    counter: &AtomicU64,
     window: Window,
-) -> io::Result<Tally> {
+) -> io::Result<IoStats> {
     let mut rng = Rng::new(RandomState::new().hash_one(0));
-    let (mut block, mut tally) = (noise(stream.bytes + PAGE, &mut rng), Tally::new());
-    let places = (size / stream.bytes - u64::from(stream.ragged)).max(1);
+    let (mut block, mut stats) = (random_block(stream.bytes + PAGE, &mut rng), IoStats::new());
+    let slots = (size / stream.bytes - u64::from(stream.varies_size)).max(1);
     loop {
-        let turn = turns.fetch_add(1, Relaxed);
-        if !window.reach(stream.rate.map_or(0.0, |rate| (turn * stream.bytes) as f64 / rate)) {
-            return Ok(tally);
+        let sequence = counter.fetch_add(1, Relaxed);
+        if !window.sleep_until(stream.rate.map_or(0.0, |rate| (sequence * stream.bytes) as f64 / rate)) {
+            return Ok(stats);
         }
-        // Sequential reads begin half a file away from sequential writes.
-        let ordered = turn + if write { 0 } else { places / 2 };
-        let at = stream.bytes * if stream.random { rng.below(places) } else { ordered % places };
-        let len = stream.bytes + if stream.ragged && rng.chance(0.5) { PAGE } else { 0 };
-        let (bytes, began) = (&mut block.bytes_mut()[..len as usize], Instant::now());
-        if write {
-            file.write_all_at(bytes, at)?
+        // Sequential reads are offset from sequential writes by half the file.
+        let sequential_slot = sequence + if is_write { 0 } else { slots / 2 };
+        let offset = stream.bytes * if stream.random { rng.below(slots) } else { sequential_slot % slots };
+        let len = stream.bytes + if stream.varies_size && rng.chance(0.5) { PAGE } else { 0 };
+        let (bytes, start) = (&mut block.bytes_mut()[..len as usize], Instant::now());
+        if is_write {
+            file.write_all_at(bytes, offset)?
         } else {
-            file.read_exact_at(bytes, at)?
+            file.read_exact_at(bytes, offset)?
         }
-        tally.micros.saturating_record(began.elapsed().as_micros() as u64);
-        tally.requests += 1;
-        tally.bytes += len;
+        stats.latency_us.saturating_record(start.elapsed().as_micros() as u64);
+        stats.requests += 1;
+        stats.bytes += len;
     }
 }

@@ -1,10 +1,10 @@
-//! loadgen: load for coordination servers, measured honestly.
+//! loadgen: a load generator for coordination servers.
 //!
-//! `commands` follows the command line; `plan` is the checked request. `load` runs it: each thread has an engine, which
-//! takes operations from a source, sends them with a protocol of `wire`, and records how they ended in its book. `jobs`
-//! are workloads with steps of their own. `cluster` starts and observes the servers, `check` judges a history, `results`
-//! stores figures and makes tables and pages of them. `null` has servers that answer from a constant. Each module imports
-//! only those before it in the list of `tidy`.
+//! `commands` implements the command line, and `plan` holds the validated parameters of a run. `load` runs the plan with one
+//! engine per thread. An engine takes operations from a source, sends them with a protocol from `wire`, and records their
+//! outcomes. `jobs` contains the multi-step workloads. `cluster` starts and monitors the servers, `check` verifies histories, and
+//! `results` stores measurements and renders reports. `null` contains servers that return constant responses. A module may import
+//! only the modules that precede it in the list in `tidy`.
 
 mod check;
 mod clock;
@@ -18,7 +18,7 @@ pub mod results;
 mod sessions;
 #[cfg(test)]
 mod tidy;
+mod types;
 mod wire;
-mod words;
 
 pub use commands::{args::Cli, main};

@@ -1,18 +1,18 @@
-//! Tests which module imports which. The rules for files are in quorate's own `tidy`.
+//! Checks the layering of loadgen's modules. quorate's own `tidy` checks the per-file rules.
 
 use std::fs;
 use std::path::Path;
 
 /// Each module imports only those before it, so that there is no cycle. Tests may import anything.
-const ROOMS: [&str; 12] = [
-    "words", "clock", "wire", "null", "check", "cluster", "plan", "load", "results", "jobs", "sessions",
+const LAYERS: [&str; 12] = [
+    "types", "clock", "wire", "null", "check", "cluster", "plan", "load", "results", "jobs", "sessions",
     "commands",
 ];
 
-fn look(path: &Path, room: usize, wrong: &mut Vec<String>) {
+fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
     if path.is_dir() {
         for entry in fs::read_dir(path).expect("a folder") {
-            look(&entry.expect("an entry").path(), room, wrong);
+            check_imports(&entry.expect("an entry").path(), layer, violations);
         }
         return;
     }
@@ -20,24 +20,28 @@ fn look(path: &Path, room: usize, wrong: &mut Vec<String>) {
         return;
     }
     let text = fs::read_to_string(path).expect("a source");
-    let shipped = text.split("#[cfg(test)]\n").next().unwrap_or_default();
-    let code: String = shipped.lines().filter_map(|line| line.split("//").next()).collect();
+    let non_test_code = text.split("#[cfg(test)]\n").next().unwrap_or_default();
+    let code: String = non_test_code.lines().filter_map(|line| line.split("//").next()).collect();
     for import in code.split("crate::").skip(1) {
-        // An import of several modules in braces has no name here, and fails.
+        // A braced import of several modules yields an empty name and is reported as a violation.
         let name = import.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-        if !ROOMS[..=room].contains(&name) {
-            wrong.push(format!("{}: {} may not import {name:?}", path.display(), ROOMS[room]));
+        if !LAYERS[..=layer].contains(&name) {
+            violations.push(format!("{}: {} may not import {name:?}", path.display(), LAYERS[layer]));
         }
     }
 }
 
 #[test]
-fn module_imports_run_one_way() {
+fn modules_import_only_lower_layers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut wrong = Vec::new();
-    for (nth, room) in ROOMS.iter().enumerate() {
-        let folder = root.join(room);
-        look(&if folder.is_dir() { folder } else { root.join(format!("{room}.rs")) }, nth, &mut wrong);
+    let mut violations = Vec::new();
+    for (index, layer) in LAYERS.iter().enumerate() {
+        let folder = root.join(layer);
+        check_imports(
+            &if folder.is_dir() { folder } else { root.join(format!("{layer}.rs")) },
+            index,
+            &mut violations,
+        );
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -1,4 +1,4 @@
-//! Loads through TLS in front of a null server, and the messages about certificates that are not trusted.
+//! Tests runs through a TLS proxy in front of a null server, and the errors for untrusted certificates.
 
 mod support;
 
@@ -10,73 +10,77 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use quorate_tls::{Papers, Paths};
+use quorate_tls::{Credentials, TlsOptions};
 use rustls::{ServerConfig, ServerConnection};
-use support::{LOADGEN, Null};
+use support::{LOADGEN, NullServer};
 
-/// Makes certificates for 127.0.0.1 with openssl. `false`: it is not installed.
-fn issue(dir: &Path) -> bool {
+/// Issues certificates for 127.0.0.1 with openssl. Returns false if openssl is missing or fails.
+fn issue_certificates(dir: &Path) -> bool {
     let script = "set -e
         openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=ca
         openssl req -x509 -newkey rsa:2048 -nodes -keyout x.key -out other.pem -days 2 -subj /CN=other
         openssl req -newkey rsa:2048 -nodes -keyout key.pem -out csr.pem -subj /CN=server
         echo subjectAltName=IP:127.0.0.1 >names
         openssl x509 -req -in csr.pem -CA ca.pem -CAkey ca.key -CAcreateserial -out cert.pem -days 2 -extfile names";
-    let made = Command::new("sh").args(["-c", script]).current_dir(dir).stderr(Stdio::null()).status();
-    made.is_ok_and(|status| status.success())
+    let result = Command::new("sh").args(["-c", script]).current_dir(dir).stderr(Stdio::null()).status();
+    result.is_ok_and(|status| status.success())
 }
 
-/// Terminates TLS for the server behind it. Each connection has a thread that polls both sides in turn.
-fn front(config: Arc<ServerConfig>, behind: String) -> String {
+/// Starts a TLS-terminating proxy and returns its address. Each connection has a thread that polls both sides in turn.
+fn spawn_tls_proxy(config: Arc<ServerConfig>, backend_address: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (config, behind) = (config.clone(), behind.clone());
+            let (config, backend_address) = (config.clone(), backend_address.clone());
             thread::spawn(move || {
-                let inner = TcpStream::connect(behind).expect("the null server");
+                let backend = TcpStream::connect(backend_address).expect("the null server");
                 let session = ServerConnection::new(config).expect("a session");
-                let _ = pass(session, &stream, &inner);
-                let _ = (stream.shutdown(Shutdown::Both), inner.shutdown(Shutdown::Both));
+                let _ = relay(session, &stream, &backend);
+                let _ = (stream.shutdown(Shutdown::Both), backend.shutdown(Shutdown::Both));
             });
         }
     });
     address
 }
 
-fn pass(mut session: ServerConnection, mut outer: &TcpStream, mut inner: &TcpStream) -> std::io::Result<()> {
-    outer.set_read_timeout(Some(Duration::from_millis(1)))?;
-    inner.set_read_timeout(Some(Duration::from_millis(1)))?;
-    let mut piece = [0; 16 << 10];
-    let is_wait = |error: &std::io::Error| error.kind() == std::io::ErrorKind::WouldBlock;
+fn relay(
+    mut session: ServerConnection,
+    mut client: &TcpStream,
+    mut backend: &TcpStream,
+) -> std::io::Result<()> {
+    client.set_read_timeout(Some(Duration::from_millis(1)))?;
+    backend.set_read_timeout(Some(Duration::from_millis(1)))?;
+    let mut buf = [0; 16 << 10];
+    let would_block = |error: &std::io::Error| error.kind() == std::io::ErrorKind::WouldBlock;
     loop {
-        match session.read_tls(&mut outer) {
+        match session.read_tls(&mut client) {
             Ok(0) => return Ok(()),
             Ok(_) => {
                 session.process_new_packets().map_err(std::io::Error::other)?;
             }
-            Err(error) if is_wait(&error) => {}
+            Err(error) if would_block(&error) => {}
             Err(error) => return Err(error),
         }
-        while let Ok(count @ 1..) = session.reader().read(&mut piece) {
-            inner.write_all(&piece[..count])?;
+        while let Ok(count @ 1..) = session.reader().read(&mut buf) {
+            backend.write_all(&buf[..count])?;
         }
-        match inner.read(&mut piece) {
+        match backend.read(&mut buf) {
             Ok(0) => return Ok(()),
-            Ok(count) => session.writer().write_all(&piece[..count])?,
-            Err(error) if is_wait(&error) => {}
+            Ok(count) => session.writer().write_all(&buf[..count])?,
+            Err(error) if would_block(&error) => {}
             Err(error) => return Err(error),
         }
         while session.wants_write() {
-            session.write_tls(&mut outer)?;
+            session.write_tls(&mut client)?;
         }
     }
 }
 
 fn run(target: &str, server: &str, flags: &[&str]) -> Output {
-    let words = ["--secs", "1", "--warmup", "0", "--keys", "50", "--conns", "2", "--depth", "16", "--json"];
+    let args = ["--secs", "1", "--warmup", "0", "--keys", "50", "--conns", "2", "--depth", "16", "--json"];
     let mut command = Command::new(LOADGEN);
-    command.args(["run", "--target", target, "--servers", server]).args(words).args(flags);
+    command.args(["run", "--target", target, "--servers", server]).args(args).args(flags);
     command.output().expect("loadgen runs")
 }
 
@@ -84,52 +88,55 @@ fn run(target: &str, server: &str, flags: &[&str]) -> Output {
 fn every_protocol_goes_through_tls() {
     let folder = tempfile::tempdir().expect("scratch");
     let dir = folder.path();
-    if !issue(dir) {
+    if !issue_certificates(dir) {
         eprintln!("skipped: no openssl here");
         return;
     }
-    let at = |name: &str| dir.join(name).display().to_string();
+    let path_of = |name: &str| dir.join(name).display().to_string();
     let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|name| dir.join(name));
-    let paths = Paths { cert, key, ca: Some(ca), ..Paths::default() };
-    let papers = Papers::load(&paths).expect("good certificates");
+    let paths = TlsOptions { cert, key, ca: Some(ca), ..TlsOptions::default() };
+    let credentials = Credentials::load(&paths).expect("good certificates");
     for protocol in ["zk", "native", "etcd", "consul"] {
-        let null = Null::start(protocol);
-        let mut config = ServerConfig::clone(&papers.server(false, false).expect("a door"));
+        let null_server = NullServer::start(protocol);
+        let mut config = ServerConfig::clone(&credentials.server_config(false, false).expect("a door"));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let server = front(Arc::new(config), null.1.clone());
-        let said = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
+        let server = spawn_tls_proxy(Arc::new(config), null_server.1.clone());
+        let stderr = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
 
-        // Values longer than a TLS record, so that answers come in several.
-        let output =
-            run(protocol, &server, &["--tls-ca", &at("ca.pem"), "--reads", "50", "--value-size", "20000"]);
-        assert_eq!(output.status.code(), Some(0), "{protocol}: {}", said(&output));
+        // Use values larger than a TLS record, so that a response spans several records.
+        let output = run(
+            protocol,
+            &server,
+            &["--tls-ca", &path_of("ca.pem"), "--reads", "50", "--value-size", "20000"],
+        );
+        assert_eq!(output.status.code(), Some(0), "{protocol}: {}", stderr(&output));
         let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert!(json["ops"].as_u64() > Some(0) && json["errors"] == 0, "{protocol}: {json}");
         assert_eq!((&json["plan"]["tls"], &json["plan"]["authenticated"]), (&true.into(), &false.into()));
 
-        let output = run(protocol, &server, &["--tls-ca", &at("other.pem")]);
+        let output = run(protocol, &server, &["--tls-ca", &path_of("other.pem")]);
         assert_eq!(output.status.code(), Some(3));
-        assert!(said(&output).contains("another authority"), "{protocol}: {}", said(&output));
-        let output = run(protocol, &server, &["--tls-ca", &at("ca.pem"), "--tls-name", "example.org"]);
-        assert_eq!(output.status.code(), Some(3), "{protocol}: {}", said(&output));
-        let output = run(protocol, &server, &["--tls-ca", &at("key.pem")]);
-        assert_eq!(output.status.code(), Some(2), "{protocol}: {}", said(&output));
+        assert!(stderr(&output).contains("another authority"), "{protocol}: {}", stderr(&output));
+        let output = run(protocol, &server, &["--tls-ca", &path_of("ca.pem"), "--tls-name", "example.org"]);
+        assert_eq!(output.status.code(), Some(3), "{protocol}: {}", stderr(&output));
+        let output = run(protocol, &server, &["--tls-ca", &path_of("key.pem")]);
+        assert_eq!(output.status.code(), Some(2), "{protocol}: {}", stderr(&output));
     }
 }
 
 #[test]
-fn a_secret_is_not_stored_and_wrong_kinds_are_refused() {
-    let null = Null::start("zk");
+fn secrets_are_not_stored_and_mismatched_credentials_are_rejected() {
+    let null_server = NullServer::start("zk");
     let folder = tempfile::tempdir().expect("scratch");
     let results = folder.path().join("run").display().to_string();
-    // Flags of another protocol are refused before any connection is made.
-    let output = run("consul", &null.1, &["--user", "bob:secret"]);
+    // Credentials for another protocol are rejected before connecting.
+    let output = run("consul", &null_server.1, &["--user", "bob:secret"]);
     assert_eq!(output.status.code(), Some(2));
-    let output = run("zk", &null.1, &["--token", "secret"]);
+    let output = run("zk", &null_server.1, &["--token", "secret"]);
     assert_eq!(output.status.code(), Some(2));
-    let output = run("zk", &null.1, &["--user", "bob"]);
+    let output = run("zk", &null_server.1, &["--user", "bob"]);
     assert_eq!(output.status.code(), Some(2));
-    let consul = Null::start("consul");
+    let consul = NullServer::start("consul");
     let mut child = Command::new(LOADGEN);
     child.args(["run", "--target", "consul", "--servers", &consul.1, "--secs", "1", "--warmup", "0"]);
     child.args(["--keys", "9", "--results", &results]).env("LOADGEN_TOKEN", "s3cret");
@@ -138,6 +145,6 @@ fn a_secret_is_not_stored_and_wrong_kinds_are_refused() {
     assert!(stored.contains("\"authenticated\": true"), "{output:?}");
     for file in std::fs::read_dir(&results).expect("a folder").flatten() {
         let text = std::fs::read(file.path()).expect("a file");
-        assert!(!text.windows(6).any(|six| six == b"s3cret"), "{}", file.path().display());
+        assert!(!text.windows(6).any(|window| window == b"s3cret"), "{}", file.path().display());
     }
 }

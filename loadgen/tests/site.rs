@@ -1,4 +1,4 @@
-//! The static site, made from small results with known figures and from the committed results.
+//! Tests the static site, generated both from small synthetic results and from the committed results.
 
 mod support;
 
@@ -24,8 +24,8 @@ fn env() -> Value {
     json!({ "kernel": "6.1", "cpu": { "model": "Testium", "online": 4 } })
 }
 
-/// Two systems in three rounds, packed as the scripts pack them. The second system is ten times slower.
-fn series(dir: &Path, versions: &Value) {
+/// Writes three rounds of results for two systems and archives them as the scripts do. The second system is ten times slower.
+fn write_series(dir: &Path, versions: &Value) {
     let names = ["few", "many", "large", "kill"];
     let workloads = names.map(|name| json!({ "name": name, "what": "<b>writes</b>" }));
     let systems = ["quorate-etcd", "etcd"];
@@ -36,34 +36,34 @@ fn series(dir: &Path, versions: &Value) {
     write(&dir.join("env.json"), env());
     write(&dir.join("versions.json"), versions);
     for (name, conns, size) in [("few", 1, 100), ("many", 50, 100), ("large", 70, 4096), ("kill", 9, 100)] {
-        for (system, slow) in systems.into_iter().zip([1, 10]) {
+        for (system, slowdown) in systems.into_iter().zip([1, 10]) {
             for round in 1..=3 {
                 let fault = if name == "kill" { json!({ "what": "kill" }) } else { Value::Null };
                 let result = json!({
                     "plan": { "conns": conns, "depth": 1, "value_size": size, "fault": fault }, "fault": fault,
-                    "ops_per_s": conns * round * 100 / slow, "max_gap_ms": 7 * round * slow,
-                    "invalid": if slow == 1 { json!([]) } else { json!(["late"]) },
+                    "ops_per_s": conns * round * 100 / slowdown, "max_gap_ms": 7 * round * slowdown,
+                    "invalid": if slowdown == 1 { json!([]) } else { json!(["late"]) },
                 });
                 let run = dir.join(format!("runs/{name}/{system}/{round}"));
                 write(&run.join("result.json"), result);
                 write(
                     &run.join("lat-write.hgrm"),
-                    format!("{slow} 0 1 1\n{} 0.99 99 100\n", slow * round * 2),
+                    format!("{slowdown} 0 1 1\n{} 0.99 99 100\n", slowdown * round * 2),
                 );
             }
         }
     }
-    let packed = Command::new("tar").current_dir(dir).args(["-czf", "runs.tar.gz", "runs"]).status();
-    assert!(packed.expect("tar runs").success());
+    let tar_status = Command::new("tar").current_dir(dir).args(["-czf", "runs.tar.gz", "runs"]).status();
+    assert!(tar_status.expect("tar runs").success());
     fs::remove_dir_all(dir.join("runs")).expect("removed");
 }
 
-/// A project with `results`, and the site of them.
+/// Creates a temporary project with a `results` folder and generates its site.
 fn project() -> tempfile::TempDir {
     let scratch = tempfile::tempdir().expect("scratch");
     let results = scratch.path().join("results");
-    series(&results.join("1-old"), &json!({}));
-    series(&results.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
+    write_series(&results.join("1-old"), &json!({}));
+    write_series(&results.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
     write(&results.join("3-state/env.json"), env());
     for (gb, rate, commit) in [(0.5, 4321, "aaa111"), (2.0, 1234, "bbb222")] {
         let full = json!({ "ops_per_s": rate, "max_gap_ms": 5, "secs": 10 });
@@ -79,15 +79,16 @@ fn page(project: &Path, name: &str) -> String {
     fs::read_to_string(project.join(format!("site/{name}.html"))).expect("a page")
 }
 
-/// All texts between `open` and the next `close`.
+/// Returns each substring between `open` and the next `close`.
 fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
     text.split(open).skip(1).filter_map(|rest| Some(rest.split_once(close)?.0)).collect()
 }
 
-/// The words of each chart of a page.
+/// Returns the text content of each chart on a page.
 fn charts(page: &str) -> Vec<String> {
-    let words = |svg: &str| between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
-    between(page, "<svg", "</svg>").into_iter().map(|svg| words(&format!("{svg}<"))).collect()
+    let text_of =
+        |svg: &str| between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
+    between(page, "<svg", "</svg>").into_iter().map(|svg| text_of(&format!("{svg}<"))).collect()
 }
 
 #[test]
@@ -117,14 +118,18 @@ fn a_spectrum_has_every_round_and_the_median_one_is_bold() {
     let page = page(project.path(), "latency");
     assert!(page.contains("&lt;b&gt;writes") && !page.contains("<b>writes"), "texts are escaped");
     let lines = between(between(&page, "<svg", "</svg>")[0], "<polyline", "/>");
-    // The height at which a line ends. The origin is at the top.
-    let end = |line: &str| line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok());
+    // The y coordinate of a line's last point. In SVG, y grows downwards.
+    let end_y =
+        |line: &str| line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok());
     assert_eq!(lines.iter().filter(|line| line.contains("opacity")).count(), 4);
-    let ends: Vec<f64> = lines.iter().map(|line| end(line).expect("a point")).collect();
-    let [ours_best, ours_worst, theirs_best, theirs_worst, ours, theirs, ..] = ends[..] else {
-        panic!("{ends:?}")
+    let end_heights: Vec<f64> = lines.iter().map(|line| end_y(line).expect("a point")).collect();
+    let [quorate_best, quorate_worst, etcd_best, etcd_worst, quorate, etcd, ..] = end_heights[..] else {
+        panic!("{end_heights:?}")
     };
-    assert!([theirs_worst, theirs, theirs_best, ours_worst, ours, ours_best].is_sorted(), "{ends:?}");
+    assert!(
+        [etcd_worst, etcd, etcd_best, quorate_worst, quorate, quorate_best].is_sorted(),
+        "{end_heights:?}"
+    );
 }
 
 #[test]
@@ -138,20 +143,20 @@ fn charts_name_their_commit_and_machine() {
             assert!(chart.contains("Machine: 4 cores of Testium"), "{chart}");
         }
     }
-    let leads = charts(&page(project.path(), "index"));
-    assert!(leads.len() == 4 && leads.iter().all(|chart| !chart.contains("1-old")), "{leads:?}");
+    let featured = charts(&page(project.path(), "index"));
+    assert!(featured.len() == 4 && featured.iter().all(|chart| !chart.contains("1-old")), "{featured:?}");
 }
 
 #[test]
-fn the_site_of_the_committed_results_is_complete_in_itself() {
+fn generated_site_is_self_contained() {
     let (scratch, results) =
         (tempfile::tempdir().expect("scratch"), concat!(env!("CARGO_MANIFEST_DIR"), "/../results"));
     let output = report(scratch.path(), &["--site", "site", results]);
     assert!(output.status.success(), "{output:?}");
     for name in PAGES {
         let page = page(scratch.path(), name);
-        for foreign in ["<script", " src=", "url(", "@import", "NaN"] {
-            assert!(!page.contains(foreign), "{name} contains {foreign}");
+        for forbidden in ["<script", " src=", "url(", "@import", "NaN"] {
+            assert!(!page.contains(forbidden), "{name} contains {forbidden}");
         }
         for link in between(&page, "href=\"", "\"") {
             assert!(
@@ -191,7 +196,7 @@ fn a_packed_folder_has_spectra_in_its_own_report() {
 }
 
 #[test]
-fn mistakes_are_explained() {
+fn usage_errors_are_explained() {
     let project = project();
     for (flags, advice) in [
         (&["--site", "results"][..], "name another folder"),

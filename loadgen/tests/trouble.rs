@@ -1,4 +1,4 @@
-//! Every failure gives a clear message and the exit code that the README promises, and loses nothing that was measured.
+//! Checks that every failure produces a clear message and the documented exit code, and that no measurements are lost.
 
 mod support;
 
@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use support::{LOADGEN, Null, PATIENCE};
+use support::{LOADGEN, NullServer, TIMEOUT};
 
 fn command(target: &str, server: &str, flags: &str) -> Command {
     let mut command = Command::new(LOADGEN);
@@ -27,12 +27,15 @@ fn run(target: &str, server: &str, flags: &str) -> Output {
 }
 
 #[track_caller]
-fn expect(output: &Output, code: i32, words: &[&str]) {
-    let said = String::from_utf8_lossy(&output.stderr);
-    let printed = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(code), "{said}{printed}");
-    for word in words {
-        assert!(said.contains(word) || printed.contains(word), "{word:?} is not in: {said}{printed}");
+fn assert_output(output: &Output, code: i32, fragments: &[&str]) {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(code), "{stderr}{stdout}");
+    for fragment in fragments {
+        assert!(
+            stderr.contains(fragment) || stdout.contains(fragment),
+            "{fragment:?} is not in: {stderr}{stdout}"
+        );
     }
 }
 
@@ -43,37 +46,38 @@ fn json(output: &Output) -> serde_json::Value {
 #[test]
 fn an_unreachable_server_is_reported() {
     for target in ["zk", "native", "etcd", "consul"] {
-        expect(&run(target, "127.0.0.1:1", "--secs 1"), 3, &["127.0.0.1:1", "refused"]);
+        assert_output(&run(target, "127.0.0.1:1", "--secs 1"), 3, &["127.0.0.1:1", "refused"]);
     }
 }
 
 #[test]
 fn a_protocol_mismatch_suggests_the_right_flag() {
-    let all = ["zk", "native", "etcd", "consul"];
+    let protocols = ["zk", "native", "etcd", "consul"];
     thread::scope(|scope| {
-        for found in all {
-            for wanted in all.into_iter().filter(|wanted| *wanted != found) {
+        for actual in protocols {
+            for requested in protocols.into_iter().filter(|requested| *requested != actual) {
                 scope.spawn(move || {
-                    let null = Null::start(found);
-                    let flag = format!("--target {found}");
+                    let null_server = NullServer::start(actual);
+                    let flag = format!("--target {actual}");
                     // A real ZooKeeper is recognised by its four-letter words, which the null server does not have.
-                    let words: &[&str] = if found == "zk" { &[&null.1] } else { &[&null.1, &flag] };
-                    expect(&run(wanted, &null.1, "--secs 1"), 3, words);
+                    let fragments: &[&str] =
+                        if actual == "zk" { &[&null_server.1] } else { &[&null_server.1, &flag] };
+                    assert_output(&run(requested, &null_server.1, "--secs 1"), 3, fragments);
                 });
             }
         }
     });
 }
 
-/// A server that answers every connection with the same bytes.
-fn parrot(answer: &'static [u8]) -> String {
+/// Starts a server that sends `response` on every connection, and returns its address.
+fn spawn_canned_server(response: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.expect("a guest");
             let _ = stream.read(&mut [0; 1024]);
-            let _ = stream.write_all(answer);
+            let _ = stream.write_all(response);
             thread::sleep(Duration::from_millis(300));
         }
     });
@@ -82,51 +86,52 @@ fn parrot(answer: &'static [u8]) -> String {
 
 #[test]
 fn a_protocol_version_mismatch_is_reported() {
-    // A frame as the native door sends them, but of version 9.
-    let server = parrot(&[16, 0, 0, 0, 9, 64, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-    expect(&run("native", &server, "--secs 1"), 3, &[&server, "version 9"]);
+    // A native frame with the unsupported protocol version 9.
+    let server = spawn_canned_server(&[16, 0, 0, 0, 9, 64, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+    assert_output(&run("native", &server, "--secs 1"), 3, &[&server, "version 9"]);
     // etcd 2 spoke only HTTP/1.
-    let server = parrot(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-    expect(&run("etcd", &server, "--secs 1"), 3, &[&server, "not HTTP/2"]);
+    let server =
+        spawn_canned_server(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    assert_output(&run("etcd", &server, "--secs 1"), 3, &[&server, "not HTTP/2"]);
 }
 
 #[test]
 fn measurements_are_kept_when_the_server_dies() {
     let folder = tempfile::tempdir().expect("scratch");
     let results = folder.path().join("run");
-    let mut null = Null::start("zk");
-    let mut command = command("zk", &null.1, "--secs 5 --check --timeout-ms 1000");
+    let mut null_server = NullServer::start("zk");
+    let mut command = command("zk", &null_server.1, "--secs 5 --check --timeout-ms 1000");
     let child = command.arg("--results").arg(&results).spawn().expect("loadgen runs");
-    null.await_load();
-    null.0.kill().expect("it ran");
+    null_server.await_load();
+    null_server.0.kill().expect("it ran");
     let output = child.wait_with_output().expect("the run ends");
-    // The history of a null server's answers cannot pass the check.
+    // Exit code 1 is acceptable, because a null server's history cannot pass the check.
     assert!(matches!(output.status.code(), Some(1 | 4)), "{output:?}");
-    let printed = json(&output);
-    let partial = printed["partial"].to_string();
-    assert!(printed["ops"].as_u64().expect("a number") > 100, "{printed}");
+    let result = json(&output);
+    let partial = result["partial"].to_string();
+    assert!(result["ops"].as_u64().expect("a number") > 100, "{result}");
     assert!(
         partial.contains("nothing succeeded in the last second") && partial.contains("refused"),
         "{partial}"
     );
     let stored = fs::read_to_string(results.join("result.json")).expect("stored");
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&stored).expect("JSON"), printed);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&stored).expect("JSON"), result);
 }
 
 #[test]
 fn a_failed_history_check_is_reported_with_the_figures() {
-    // A null server ignores writes and answers every read with the same value.
-    let null = Null::start("zk");
-    let output = run("zk", &null.1, "--secs 1 --check --reads 50");
-    expect(&output, 1, &[]);
-    let printed = json(&output);
-    assert!(printed["ops"].as_u64() > Some(0) && printed["check"]["passed"] == false, "{printed}");
+    // A null server ignores writes and returns the same value for every read.
+    let null_server = NullServer::start("zk");
+    let output = run("zk", &null_server.1, "--secs 1 --check --reads 50");
+    assert_output(&output, 1, &[]);
+    let result = json(&output);
+    assert!(result["ops"].as_u64() > Some(0) && result["check"]["passed"] == false, "{result}");
 }
 
 #[test]
-fn sends_that_are_late_by_the_clients_own_fault_make_a_run_invalid() {
-    let null = Null::start("zk");
-    let child = command("zk", &null.1, "--secs 2 --rate 1000").spawn().expect("loadgen runs");
+fn late_sends_invalidate_the_run() {
+    let null_server = NullServer::start("zk");
+    let child = command("zk", &null_server.1, "--secs 2 --rate 1000").spawn().expect("loadgen runs");
     let pid = rustix::process::Pid::from_child(&child);
     let signal = |signal| rustix::process::kill_process(pid, signal).expect("the process runs");
     thread::sleep(Duration::from_millis(1000));
@@ -134,68 +139,75 @@ fn sends_that_are_late_by_the_clients_own_fault_make_a_run_invalid() {
     thread::sleep(Duration::from_millis(400));
     signal(rustix::process::Signal::CONT);
     let output = child.wait_with_output().expect("the run ends");
-    expect(&output, 5, &["of the sends were more than 1 ms late"]);
+    assert_output(&output, 5, &["of the sends were more than 1 ms late"]);
     assert_eq!(json(&output)["samples"], 2000, "no start is skipped");
 }
 
 #[test]
 fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
-    let null = Null::start_with("etcd", &["--stall-at", "0.5", "--stall-ms", "1000"]);
-    let output = run("etcd", &null.1, "--secs 1 --rate 500");
-    let printed = json(&output);
-    assert!(printed["behind"][0].as_str().is_some_and(|why| why.contains("of 500 operations")), "{printed}");
-    let late = printed["late_percent"].as_f64() > Some(0.1);
-    expect(&output, if late { 5 } else { 0 }, &[]);
+    let null_server = NullServer::start_with("etcd", &["--stall-at", "0.5", "--stall-ms", "1000"]);
+    let output = run("etcd", &null_server.1, "--secs 1 --rate 500");
+    let result = json(&output);
+    assert!(
+        result["behind"][0].as_str().is_some_and(|error| error.contains("of 500 operations")),
+        "{result}"
+    );
+    let is_late = result["late_percent"].as_f64() > Some(0.1);
+    assert_output(&output, if is_late { 5 } else { 0 }, &[]);
 
-    let null = Null::start("etcd");
-    let printed = json(&run("etcd", &null.1, "--secs 1 --rate 500"));
+    let null_server = NullServer::start("etcd");
+    let result = json(&run("etcd", &null_server.1, "--secs 1 --rate 500"));
     // On a busy machine the null server itself may not keep up.
-    let few = printed["ops"].as_u64() < Some(470);
-    assert_eq!(printed["behind"] == serde_json::json!([]), !few, "{printed}");
+    let is_behind = result["ops"].as_u64() < Some(470);
+    assert_eq!(result["behind"] == serde_json::json!([]), !is_behind, "{result}");
 }
 
 #[test]
-fn a_server_that_dies_while_keys_are_made_ends_the_run() {
-    let null = Null::start("consul");
+fn server_death_during_preload_ends_the_run() {
+    let null_server = NullServer::start("consul");
     let flags = "--secs 1 --timeout-ms 500 --keys 20000000";
-    let mut child = command("consul", &null.1, flags).spawn().expect("loadgen runs");
-    null.await_load();
-    drop(null);
-    let since = Instant::now();
-    while child.try_wait().expect("ours").is_none() && since.elapsed() < PATIENCE {
+    let mut child = command("consul", &null_server.1, flags).spawn().expect("loadgen runs");
+    null_server.await_load();
+    drop(null_server);
+    let start = Instant::now();
+    while child.try_wait().expect("ours").is_none() && start.elapsed() < TIMEOUT {
         thread::sleep(Duration::from_millis(50));
     }
     let _ = child.kill();
-    expect(&child.wait_with_output().expect("the run ends"), 3, &["could not be", "refused"]);
+    assert_output(&child.wait_with_output().expect("the run ends"), 3, &["could not be", "refused"]);
 }
 
 #[test]
 fn an_interrupt_keeps_what_was_measured() {
-    let null = Null::start("etcd");
-    let child = command("etcd", &null.1, "--secs 30").spawn().expect("loadgen runs");
-    null.await_load();
+    let null_server = NullServer::start("etcd");
+    let child = command("etcd", &null_server.1, "--secs 30").spawn().expect("loadgen runs");
+    null_server.await_load();
     thread::sleep(Duration::from_millis(1000));
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
     let output = child.wait_with_output().expect("the run ends");
-    expect(&output, 4, &["it was ended after", "of 30 s"]);
-    let printed = json(&output);
-    assert!(printed["ops_per_s"].as_f64().expect("a number") > 100.0);
-    // The window is as long as the run really was, not 30 s.
-    assert!((0.9..25.0).contains(&printed["secs"].as_f64().expect("a number")), "{}", printed["secs"]);
+    assert_output(&output, 4, &["it was ended after", "of 30 s"]);
+    let result = json(&output);
+    assert!(result["ops_per_s"].as_f64().expect("a number") > 100.0);
+    // The result reports the actual duration, not the planned 30 s.
+    assert!((0.9..25.0).contains(&result["secs"].as_f64().expect("a number")), "{}", result["secs"]);
 }
 
 #[test]
-fn an_unwritable_folder_is_refused_before_the_load() {
-    let null = Null::start("zk");
+fn unwritable_folder_is_rejected_before_the_load() {
+    let null_server = NullServer::start("zk");
     let file = tempfile::NamedTempFile::new().expect("scratch");
     let dir = file.path().join("run").display().to_string();
-    expect(&run("zk", &null.1, &format!("--secs 1 --results {dir}")), 2, &[&dir, "nothing was measured"]);
+    assert_output(
+        &run("zk", &null_server.1, &format!("--secs 1 --results {dir}")),
+        2,
+        &[&dir, "nothing was measured"],
+    );
 }
 
-/// A disk of 12 KiB in a namespace of its own.
+/// Uses a 12 KiB tmpfs in a private mount namespace.
 #[test]
-fn a_full_disk_under_the_results_loses_no_figure() {
+fn results_are_printed_when_the_disk_is_full() {
     let script = |dir: &str, server: &str| {
         format!(
             "mount -t tmpfs -o size=12k none {dir} && exec {LOADGEN} run --json --target zk --servers {server} \
@@ -211,9 +223,9 @@ fn a_full_disk_under_the_results_loses_no_figure() {
         eprintln!("skipped: no namespace with a disk of its own can be had here");
         return;
     }
-    let null = Null::start("zk");
-    let output = shell(&script(&dir, &null.1)).expect("a shell");
-    expect(&output, 4, &["No space left", "not saved completely"]);
+    let null_server = NullServer::start("zk");
+    let output = shell(&script(&dir, &null_server.1)).expect("a shell");
+    assert_output(&output, 4, &["No space left", "not saved completely"]);
     assert_eq!(json(&output)["samples"], 1000);
 }
 
@@ -224,7 +236,7 @@ fn a_corrupt_history_names_the_line() {
         r#"{"client":1,"op":"write","key":1,"value":5,"start_ns":1,"end_ns":2,"outcome":"ok","revision":1}"#;
     fs::write(file.path(), format!("{line}\n{}\n", &line[..40])).expect("written");
     let output = Command::new(LOADGEN).arg("verify").arg(file.path()).output().expect("loadgen runs");
-    expect(&output, 2, &["line 2 is not a history line"]);
+    assert_output(&output, 2, &["line 2 is not a history line"]);
 }
 
 #[test]
@@ -241,7 +253,7 @@ fn a_corrupt_result_is_named_and_the_others_are_reported() {
         fs::write(run.join("result.json"), text).expect("written");
     }
     let output = Command::new(LOADGEN).arg("report").arg(dir).output().expect("loadgen runs");
-    expect(&output, 4, &["runs/w/a/2/result.json is corrupt", "measure that row again"]);
+    assert_output(&output, 4, &["runs/w/a/2/result.json is corrupt", "measure that row again"]);
     assert!(fs::read_to_string(dir.join("README.md")).expect("made").contains("77,123"));
 }
 
@@ -250,5 +262,5 @@ fn a_single_run_folder_is_distinguished_from_a_report_folder() {
     let folder = tempfile::tempdir().expect("scratch");
     fs::write(folder.path().join("result.json"), "{}").expect("written");
     let output = Command::new(LOADGEN).arg("report").arg(folder.path()).output().expect("loadgen runs");
-    expect(&output, 2, &["is one run's", "scripts/bench published"]);
+    assert_output(&output, 2, &["is one run's", "scripts/bench published"]);
 }

@@ -1,6 +1,6 @@
-//! Runs every workload of `loadgen list` for a second, against three nodes of quorate or a server that answers from a
-//! constant. The kinds of requests and their shares must be those of the workload. Speed is not checked, so a slow
-//! machine changes nothing. This test has its own harness, and its program also runs the nodes.
+//! Runs every workload of `loadgen list` for one second against three quorate nodes or a null server, and checks its request mix.
+//! Speed is not checked, so the test also passes on a slow machine. It has a custom harness because the test binary also acts as
+//! the server.
 
 mod support;
 
@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use serde_json::Value;
 use support::cluster::{self, Cluster};
-use support::{LOADGEN, Null};
+use support::{LOADGEN, NullServer};
 
 /// Errors that a slow machine causes.
-const SLOW: [&str; 2] = ["not sent at the end", "unanswered at the end"];
+const SLOW_ERRORS: [&str; 2] = ["not sent at the end", "unanswered at the end"];
 
 /// The server that a case runs against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,55 +23,60 @@ enum Door {
     Native,
     Zk,
     Etcd,
-    /// Consul's catalog, which quorate does not have.
+    /// A null Consul server instead of the quorate cluster.
     NullConsul,
 }
 
 use Door::{Etcd, Native, NullConsul, Zk};
 
 /// A condition that a result must meet.
-enum Holds {
-    /// Each lane has the given percentage of the samples of all listed lanes.
+enum Condition {
+    /// Each listed operation kind has the given percentage of the samples of all listed kinds.
     Shares(&'static [(&'static str, f64)]),
-    /// A figure lies in this range, ends included.
+    /// The metric lies within this inclusive range.
     Within(&'static str, f64, f64),
 }
 
-use Holds::{Shares, Within};
+use Condition::{Shares, Within};
 
 struct Case {
     name: &'static str,
     door: Door,
     flags: &'static str,
     /// The number of concurrent requests. The end of the window may cut off this many of any kind.
-    under_way: f64,
-    holds: &'static [Holds],
-    /// Servers are killed: the case runs alone, may lose outstanding requests, and dead nodes are restarted after it.
-    harms: bool,
+    in_flight: f64,
+    conditions: &'static [Condition],
+    /// Whether the case injects a fault. Such a case runs alone and may lose requests, and dead nodes are restarted afterwards.
+    injects_fault: bool,
 }
 
 const fn case(
     name: &'static str,
     door: Door,
     flags: &'static str,
-    under_way: f64,
-    holds: &'static [Holds],
+    in_flight: f64,
+    conditions: &'static [Condition],
 ) -> Case {
-    Case { name, door, flags, under_way, holds, harms: false }
+    Case { name, door, flags, in_flight, conditions, injects_fault: false }
 }
 
-const fn harm(name: &'static str, door: Door, flags: &'static str, holds: &'static [Holds]) -> Case {
-    Case { name, door, flags, under_way: 2000.0, holds, harms: true }
+const fn fault_case(
+    name: &'static str,
+    door: Door,
+    flags: &'static str,
+    conditions: &'static [Condition],
+) -> Case {
+    Case { name, door, flags, in_flight: 2000.0, conditions, injects_fault: true }
 }
 
-const READS: Holds = Shares(&[("read", 100.0), ("write", 0.0)]);
-const WRITES: Holds = Shares(&[("read", 0.0), ("write", 100.0)]);
-const HALF: Holds = Shares(&[("read", 50.0), ("write", 50.0)]);
-const MOSTLY_READS: Holds = Shares(&[("read", 95.0), ("write", 5.0)]);
-const ANY: Holds = Within("samples", 1.0, f64::INFINITY);
-/// An open loop sends as often as it should, however slow the answers are.
-const THOUSAND: Holds = Within("samples", 998.0, 1001.0);
-const PHASES: &[Holds] = &[
+const ALL_READS: Condition = Shares(&[("read", 100.0), ("write", 0.0)]);
+const ALL_WRITES: Condition = Shares(&[("read", 0.0), ("write", 100.0)]);
+const HALF_READS: Condition = Shares(&[("read", 50.0), ("write", 50.0)]);
+const MOSTLY_READS: Condition = Shares(&[("read", 95.0), ("write", 5.0)]);
+const HAS_SAMPLES: Condition = Within("samples", 1.0, f64::INFINITY);
+/// An open loop at 1,000/s records every scheduled operation, however slow the responses are.
+const THOUSAND_SAMPLES: Condition = Within("samples", 998.0, 1001.0);
+const PHASES: &[Condition] = &[
     Within("create/samples", 1000.0, 1000.0),
     Within("set/samples", 1000.0, 1000.0),
     Within("get/samples", 1000.0, 1000.0),
@@ -84,32 +89,32 @@ const PHASES: &[Holds] = &[
 const CASES: &[Case] = &[
     case("zk10-ratio", Zk, "--clients 2 --reads 20", 200.0, &[Shares(&[("read", 20.0), ("write", 80.0)])]),
     case("zk10-leader", Zk, "--clients 2 --reads 80", 200.0, &[Shares(&[("read", 80.0), ("write", 20.0)])]),
-    case("zk10-create", Zk, "", 20.0, &[ANY]),
-    case("zkdoc-ratio", Zk, "--clients 2 --reads 50", 200.0, &[HALF]),
+    case("zk10-create", Zk, "", 20.0, &[HAS_SAMPLES]),
+    case("zkdoc-ratio", Zk, "--clients 2 --reads 50", 200.0, &[HALF_READS]),
     case("zklat-sync", Zk, "", 1.0, PHASES),
     case("zklat-async", Native, "", 1.0, PHASES),
-    case("etcd-put-1", Native, "", 1.0, &[WRITES]),
-    case("etcd-put-1k-leader", Native, "--clients 3", 30.0, &[WRITES]),
-    case("etcd-put-1k-all", Native, "--clients 3", 30.0, &[WRITES]),
-    case("etcd-get-1-lin", Native, "", 1.0, &[READS]),
-    case("etcd-get-1-ser", Native, "", 1.0, &[READS]),
-    case("etcd-get-1k-lin", Zk, "--clients 3", 30.0, &[READS]),
-    case("etcd-get-1k-ser", Zk, "--clients 3", 30.0, &[READS]),
-    case("etcd-guarded", Etcd, "--clients 4", 128.0, &[WRITES]),
-    case("etcd-txn-mixed", Native, "--clients 8", 8.0, &[HALF]),
-    case("etcd-txn-put", Etcd, "--clients 8", 8.0, &[WRITES]),
-    case("etcd-stm", Etcd, "--clients 4", 4.0, &[WRITES]),
-    case("etcd-watch", Etcd, "--clients 2", 20.0, &[WRITES, Within("events_per_s", 1.0, f64::INFINITY)]),
+    case("etcd-put-1", Native, "", 1.0, &[ALL_WRITES]),
+    case("etcd-put-1k-leader", Native, "--clients 3", 30.0, &[ALL_WRITES]),
+    case("etcd-put-1k-all", Native, "--clients 3", 30.0, &[ALL_WRITES]),
+    case("etcd-get-1-lin", Native, "", 1.0, &[ALL_READS]),
+    case("etcd-get-1-ser", Native, "", 1.0, &[ALL_READS]),
+    case("etcd-get-1k-lin", Zk, "--clients 3", 30.0, &[ALL_READS]),
+    case("etcd-get-1k-ser", Zk, "--clients 3", 30.0, &[ALL_READS]),
+    case("etcd-guarded", Etcd, "--clients 4", 128.0, &[ALL_WRITES]),
+    case("etcd-txn-mixed", Native, "--clients 8", 8.0, &[HALF_READS]),
+    case("etcd-txn-put", Etcd, "--clients 8", 8.0, &[ALL_WRITES]),
+    case("etcd-stm", Etcd, "--clients 4", 4.0, &[ALL_WRITES]),
+    case("etcd-watch", Etcd, "--clients 2", 20.0, &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)]),
     case("etcd-watch-latency", Native, "--clients 8", 8.0, &[Within("samples", 1.0, 808.0)]),
-    case("etcd-lease-keepalive", Native, "--clients 8", 8.0, &[ANY]),
-    case("dbt-write-sweep", Native, "--clients 10", 10.0, &[WRITES]),
-    case("dbt-write-best", Native, "--clients 10", 10.0, &[WRITES]),
-    case("dbt-write-qps", Native, "", 10.0, &[WRITES, THOUSAND]),
-    case("dbt-write-3m", Native, "--clients 10 --no-preload", 10.0, &[WRITES]),
-    case("dbt-read-best", Native, "--clients 10", 10.0, &[READS]),
-    case("dbt-write-1k", Native, "--clients 10 --no-preload", 10.0, &[WRITES]),
-    case("dbt-write-1", Native, "--no-preload", 1.0, &[WRITES]),
-    case("dbt-read-1k", Zk, "--clients 10", 10.0, &[READS]),
+    case("etcd-lease-keepalive", Native, "--clients 8", 8.0, &[HAS_SAMPLES]),
+    case("dbt-write-sweep", Native, "--clients 10", 10.0, &[ALL_WRITES]),
+    case("dbt-write-best", Native, "--clients 10", 10.0, &[ALL_WRITES]),
+    case("dbt-write-qps", Native, "", 10.0, &[ALL_WRITES, THOUSAND_SAMPLES]),
+    case("dbt-write-3m", Native, "--clients 10 --no-preload", 10.0, &[ALL_WRITES]),
+    case("dbt-read-best", Native, "--clients 10", 10.0, &[ALL_READS]),
+    case("dbt-write-1k", Native, "--clients 10 --no-preload", 10.0, &[ALL_WRITES]),
+    case("dbt-write-1", Native, "--no-preload", 1.0, &[ALL_WRITES]),
+    case("dbt-read-1k", Zk, "--clients 10", 10.0, &[ALL_READS]),
     case(
         "kb-read",
         Zk,
@@ -125,14 +130,14 @@ const CASES: &[Case] = &[
         8.0,
         &[Shares(&[("list", 20.0), ("create", 5.0), ("set", 5.0), ("multi", 70.0)])],
     ),
-    case("ycsb-a", Native, "", 10.0, &[HALF]),
+    case("ycsb-a", Native, "", 10.0, &[HALF_READS]),
     case("ycsb-b", Zk, "", 10.0, &[MOSTLY_READS]),
-    case("ycsb-c", Native, "", 10.0, &[READS]),
+    case("ycsb-c", Native, "", 10.0, &[ALL_READS]),
     case("ycsb-d", Native, "", 10.0, &[MOSTLY_READS]),
     case("ycsb-e", Native, "", 10.0, &[MOSTLY_READS]),
-    case("ycsb-f", Native, "", 10.0, &[HALF]),
+    case("ycsb-f", Native, "", 10.0, &[HALF_READS]),
     case("consul-bench", NullConsul, "--reads 30", 64.0, &[Shares(&[("read", 30.0), ("write", 70.0)])]),
-    // Each client does both in turn.
+    // Each client alternates between registering and deregistering.
     case(
         "consul-catalog",
         NullConsul,
@@ -147,7 +152,7 @@ const CASES: &[Case] = &[
         8.0,
         &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
     ),
-    // The null server reports one passing instance for every service, and answers blocking queries at once.
+    // The null server reports one passing instance for every service, and responds to blocking queries immediately.
     case(
         "consul-ttl",
         NullConsul,
@@ -191,21 +196,21 @@ const CASES: &[Case] = &[
             Within("get/samples", 0.0, 0.0),
         ],
     ),
-    case("k8s-events", Etcd, "--clients 8", 8.0, &[ANY]),
+    case("k8s-events", Etcd, "--clients 8", 8.0, &[HAS_SAMPLES]),
     case(
         "k8s-leases",
         Native,
         "--clients 4 --no-preload",
         128.0,
-        &[WRITES, Within("events_per_s", 1.0, f64::INFINITY)],
+        &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)],
     ),
     case("k8s-list-storm", Etcd, "", 32.0, &[Within("samples", 1.0, 1.0), Within("objects", 1e3, 1e3)]),
-    // In a chain only the next contender sends requests for a handover; in a herd all do.
-    case("lock-chain", Native, "--clients 20", 20.0, &[ANY, Within("asked_per_handover", 1.0, 8.0)]),
-    case("lock-herd", Native, "--clients 20", 20.0, &[ANY, Within("asked_per_handover", 15.0, 60.0)]),
+    // In a chain, only the next contender sends requests for a handover. In a herd, all contenders do.
+    case("lock-chain", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 1.0, 8.0)]),
+    case("lock-herd", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 15.0, 60.0)]),
     // A second run, while the key and the sessions of the first still exist.
-    case("lock-herd", Native, "--clients 2", 2.0, &[ANY]),
-    case("elect", Native, "", 10.0, &[ANY, Within("elections", 1.0, f64::INFINITY)]),
+    case("lock-herd", Native, "--clients 2", 2.0, &[HAS_SAMPLES]),
+    case("elect", Native, "", 10.0, &[HAS_SAMPLES, Within("elections", 1.0, f64::INFINITY)]),
     case("fanout", Zk, "--clients 50", 50.0, &[Within("samples", 50.0, 50.0), Within("writes", 1.0, 1.0)]),
     case("fanout", Etcd, "--clients 50 --connections 5", 50.0, &[Within("samples", 50.0, 50.0)]),
     // A third of the leases is renewed each second.
@@ -215,9 +220,9 @@ const CASES: &[Case] = &[
         Etcd,
         "--clients 20 --connections 2",
         20.0,
-        &[Within("early", 0.0, 0.0), Within("gone_after_due_ms", 0.0, 60_000.0), ANY],
+        &[Within("early", 0.0, 0.0), Within("gone_after_due_ms", 0.0, 60_000.0), HAS_SAMPLES],
     ),
-    // The figure `gone_after_due_ms` exists only if the watcher has seen every key go.
+    // The metric `gone_after_due_ms` exists only if the watcher has seen the deletion of every key.
     case(
         "lease-lapse-large",
         Etcd,
@@ -245,75 +250,95 @@ const CASES: &[Case] = &[
         // A heartbeat every three seconds, ten changes a second.
         &[Within("heartbeat/samples", 1.0, 40.0), Within("samples", 1.0, 11.0)],
     ),
-    case("session-churn", Zk, "--clients 8", 8.0, &[ANY]),
-    case("expire-mass", Zk, "--clients 20", 20.0, &[Within("all_gone_ms", 5_000.0, 60_000.0), ANY]),
-    harm("failover-pause", Native, "--fault pause --pause-secs 0.3 --fault-at 0.2", &[WRITES]),
-    harm("compact-load", Native, "--fault-cmd SNAPSHOT --fault-at 0.3", &[HALF, THOUSAND]),
-    harm("failover-kill", Zk, "--fault kill --fault-at 0.2 --timeout-ms 1000", &[WRITES]),
-    harm("zk10-faults", Zk, "--clients 3 --restart-cmd RESTART", &[Within("fault/whole_after_ms", 1.0, 1e6)]),
-    harm("rolling", Native, "--restart-cmd RESTART", &[WRITES, Within("fault/whole_after_ms", 1.0, 1e6)]),
-    harm(
+    case("session-churn", Zk, "--clients 8", 8.0, &[HAS_SAMPLES]),
+    case("expire-mass", Zk, "--clients 20", 20.0, &[Within("all_gone_ms", 5_000.0, 60_000.0), HAS_SAMPLES]),
+    fault_case("failover-pause", Native, "--fault pause --pause-secs 0.3 --fault-at 0.2", &[ALL_WRITES]),
+    fault_case(
+        "compact-load",
+        Native,
+        "--fault-cmd SNAPSHOT --fault-at 0.3",
+        &[HALF_READS, THOUSAND_SAMPLES],
+    ),
+    fault_case("failover-kill", Zk, "--fault kill --fault-at 0.2 --timeout-ms 1000", &[ALL_WRITES]),
+    fault_case(
+        "zk10-faults",
+        Zk,
+        "--clients 3 --restart-cmd RESTART",
+        &[Within("fault/whole_after_ms", 1.0, 1e6)],
+    ),
+    fault_case(
+        "rolling",
+        Native,
+        "--restart-cmd RESTART",
+        &[ALL_WRITES, Within("fault/whole_after_ms", 1.0, 1e6)],
+    ),
+    fault_case(
         "reconnect-storm",
         Native,
         "--clients 60",
         &[Within("held", 20.0, 20.0), Within("sessions_lost", 0.0, 0.0)],
     ),
-    harm(
+    fault_case(
         "catchup-log",
         Zk,
         "--pause-secs 0.3 --restart-cmd RESTART",
-        &[WRITES, THOUSAND, Within("fault/in_sync_ms", 0.1, 1e6)],
+        &[ALL_WRITES, THOUSAND_SAMPLES, Within("fault/in_sync_ms", 0.1, 1e6)],
     ),
-    harm("restart-log", Zk, "--clients 3 --restart-cmd RESTART-ALL", &[Within("writes_after_ms", 1.0, 1e6)]),
-    harm(
+    fault_case(
+        "restart-log",
+        Zk,
+        "--clients 3 --restart-cmd RESTART-ALL",
+        &[Within("writes_after_ms", 1.0, 1e6)],
+    ),
+    fault_case(
         "restart-snap",
         Native,
         "--clients 3 --restart-cmd RESTART-ALL --snapshot-cmd SNAPSHOT",
         &[Within("reads_after_ms", 1.0, 1e6)],
     ),
-    harm(
+    fault_case(
         "catchup-snap",
         Native,
         "--pause-secs 0.3 --restart-cmd REJOIN",
-        &[WRITES, Within("fault/in_sync_ms", 0.1, 1e6)],
+        &[ALL_WRITES, Within("fault/in_sync_ms", 0.1, 1e6)],
     ),
 ];
 
-impl Holds {
-    /// Upper bounds are for one second.
-    fn broken_by(&self, result: &Value, secs: u32, under_way: f64) -> Option<String> {
-        let figure = |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
+impl Condition {
+    /// Describes how `result` violates this condition, if it does. Upper bounds are per second and are multiplied by `secs`.
+    fn violation(&self, result: &Value, secs: u32, in_flight: f64) -> Option<String> {
+        let metric = |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
         match self {
-            Within(name, least, most) => {
-                let (found, most) = (figure(name), most * f64::from(secs));
-                (!found.is_some_and(|found| (*least..=most).contains(&found)))
-                    .then(|| format!("{name} is {found:?}, not {least} to {most}"))
+            Within(name, min, max) => {
+                let (actual, max) = (metric(name), max * f64::from(secs));
+                (!actual.is_some_and(|actual| (*min..=max).contains(&actual)))
+                    .then(|| format!("{name} is {actual:?}, not {min} to {max}"))
             }
-            Shares(lanes) => {
-                let count = |lane: &str| figure(&format!("{lane}/samples")).unwrap_or(f64::NAN);
-                let all: f64 = lanes.iter().map(|(lane, _)| count(lane)).sum();
-                if all.is_nan() || all <= 0.0 {
-                    return Some(format!("nothing in {lanes:?}"));
+            Shares(shares) => {
+                let count = |op_name: &str| metric(&format!("{op_name}/samples")).unwrap_or(f64::NAN);
+                let total: f64 = shares.iter().map(|(op_name, _)| count(op_name)).sum();
+                if total.is_nan() || total <= 0.0 {
+                    return Some(format!("nothing in {shares:?}"));
                 }
-                lanes.iter().find_map(|(lane, percent)| {
+                shares.iter().find_map(|(op_name, percent)| {
                     let share = percent / 100.0;
-                    // Six standard deviations of a fair draw: one in half a billion is further off.
-                    let spread = 6.0 * (all * share * (1.0 - share)).sqrt();
-                    let allowed = if spread > 0.0 { spread + under_way } else { 0.0 };
-                    let off = (count(lane) - share * all).abs();
-                    (off.is_nan() || off > allowed)
-                        .then(|| format!("{} of {all} are {lane}, not {percent} %", count(lane)))
+                    // Allow six standard deviations of the binomial distribution, which chance exceeds once in 500 million runs.
+                    let tolerance = 6.0 * (total * share * (1.0 - share)).sqrt();
+                    let allowed = if tolerance > 0.0 { tolerance + in_flight } else { 0.0 };
+                    let deviation = (count(op_name) - share * total).abs();
+                    (deviation.is_nan() || deviation > allowed)
+                        .then(|| format!("{} of {total} are {op_name}, not {percent} %", count(op_name)))
                 })
             }
         }
     }
 }
 
-/// How often a case is tried, since a change of leaders may spoil it.
-const TRIES: usize = 5;
+/// The maximum number of attempts per case. A leader change can make an attempt fail.
+const ATTEMPTS: usize = 5;
 
-/// Errors of a server that has lost its leader, or of its client.
-const LEADERLESS: [&str; 4] = [
+/// The error messages that clients report when a server has lost its leader.
+const LEADERLESS_ERRORS: [&str; 4] = [
     "connection lost",
     "the server closed the connection",
     "it may or may not have been carried out",
@@ -321,40 +346,51 @@ const LEADERLESS: [&str; 4] = [
 ];
 
 /// Why a run did not meet its conditions.
-enum Wrong {
-    /// Its requests failed as they do when a server loses its leader.
-    Sent(String),
-    /// There was no answer, and no error.
-    Silent(String),
-    Broken(String),
+enum CaseError {
+    /// Requests failed with errors that suggest a lost leader.
+    LeaderLost(String),
+    /// The run had neither responses nor errors.
+    NoResponse(String),
+    Failed(String),
 }
 
-/// On a busy machine a node may lose its leader and disconnect its clients. If the nodes' counters confirm that, the case
-/// is tried again, with other keys. If there was no answer at all, it is tried for longer. Everything else is a failure.
-fn measure(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> {
-    let (mut told, mut secs) = (Vec::new(), 1);
-    for nth in 0..TRIES {
+/// Runs a case, with retries. On a busy machine, a node may lose its leader and disconnect its clients. If the nodes' counters
+/// confirm that, the case is retried with new keys. A run without any response is retried with a longer duration. Any other error
+/// fails the case.
+fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> {
+    let (mut errors, mut secs) = (Vec::new(), 1);
+    for attempt in 0..ATTEMPTS {
         cluster.await_ready()?;
-        let before = cluster.leaderless();
-        let why = match measure_once(case, nth, secs, cluster, consul) {
+        let counters_before = cluster.leaderless_counters();
+        let reason = match run_case_once(case, attempt, secs, cluster, consul) {
             Ok(()) => return Ok(()),
-            Err(Wrong::Sent(why)) if cluster.leaderless() != before => format!("a leader was lost: {why}"),
-            Err(Wrong::Silent(why)) if secs < 32 => {
-                secs *= 4;
-                why
+            Err(CaseError::LeaderLost(reason)) if cluster.leaderless_counters() != counters_before => {
+                format!("a leader was lost: {reason}")
             }
-            Err(Wrong::Sent(why) | Wrong::Silent(why) | Wrong::Broken(why)) => return Err(why),
+            Err(CaseError::NoResponse(reason)) if secs < 32 => {
+                secs *= 4;
+                reason
+            }
+            Err(
+                CaseError::LeaderLost(reason) | CaseError::NoResponse(reason) | CaseError::Failed(reason),
+            ) => return Err(reason),
         };
-        println!("{:<22} again, after try {}: {why}", case.name, nth + 1);
-        told.push(why);
-        if case.harms {
-            cluster.heal();
+        println!("{:<22} again, after try {}: {reason}", case.name, attempt + 1);
+        errors.push(reason);
+        if case.injects_fault {
+            cluster.restart_dead_nodes();
         }
     }
-    Err(told.join("; "))
+    Err(errors.join("; "))
 }
 
-fn measure_once(case: &Case, nth: usize, secs: u32, cluster: &Cluster, consul: &str) -> Result<(), Wrong> {
+fn run_case_once(
+    case: &Case,
+    attempt: usize,
+    secs: u32,
+    cluster: &Cluster,
+    consul: &str,
+) -> Result<(), CaseError> {
     let mut command = Command::new(LOADGEN);
     command.args(["run", "--json", "--warmup", "0", "--workload", case.name, "--secs", &secs.to_string()]);
     let (target, prefix) = match case.door {
@@ -363,66 +399,68 @@ fn measure_once(case: &Case, nth: usize, secs: u32, cluster: &Cluster, consul: &
         Etcd => ("etcd", ""),
         NullConsul => ("consul", ""),
     };
-    command.args(["--target", target, "--prefix", &format!("{prefix}{}-{nth}/k", case.name)]);
+    command.args(["--target", target, "--prefix", &format!("{prefix}{}-{attempt}/k", case.name)]);
     match case.door {
         NullConsul => command.args(["--servers", consul]),
-        _ => command.arg("--cluster").arg(cluster.file()),
+        _ => command.arg("--cluster").arg(cluster.cluster_file()),
     };
-    let output = command.args(cluster.flags(case.flags)).output().expect("loadgen starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    let is_leaderless = |text: &str| LEADERLESS.iter().any(|word| text.contains(word));
+    let output = command.args(cluster.expand_flags(case.flags)).output().expect("loadgen starts");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let is_leaderless = |text: &str| LEADERLESS_ERRORS.iter().any(|message| text.contains(message));
     let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| {
-        let why = format!("no result ({error}): {said}");
-        if is_leaderless(&said) { Wrong::Sent(why) } else { Wrong::Broken(why) }
+        let reason = format!("no result ({error}): {stderr}");
+        if is_leaderless(&stderr) { CaseError::LeaderLost(reason) } else { CaseError::Failed(reason) }
     })?;
-    // In an open loop, operations that a slow machine does not send or answer in time are errors.
+    // An open loop reports errors for operations that a slow machine did not send or complete in time. Tolerate those.
     let codes = result["error_codes"].as_object().cloned().unwrap_or_default();
-    let slow: u64 = SLOW.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
+    let slow_errors: u64 = SLOW_ERRORS.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
     let errors = result["errors"].as_u64().unwrap_or(0);
-    if !case.harms && errors > slow {
-        let why = format!("{errors} errors: {} {}", result["error_codes"], result["last_error"]);
-        // Jobs count their errors; some also name the last one.
+    if !case.injects_fault && errors > slow_errors {
+        let reason = format!("{errors} errors: {} {}", result["error_codes"], result["last_error"]);
+        // Jobs report no error codes, but some report their last error.
         let kinds = codes.keys().map(String::as_str).chain(result["last_error"].as_str());
-        let is_foreign = kinds.filter(|kind| !SLOW.contains(kind)).any(|kind| !is_leaderless(kind));
-        return Err(if is_foreign { Wrong::Broken(why) } else { Wrong::Sent(why) });
+        let is_unexpected = kinds.filter(|kind| !SLOW_ERRORS.contains(kind)).any(|kind| !is_leaderless(kind));
+        return Err(if is_unexpected { CaseError::Failed(reason) } else { CaseError::LeaderLost(reason) });
     }
-    let broken = case.holds.iter().find_map(|holds| holds.broken_by(&result, secs, case.under_way));
-    broken.map_or(Ok(()), |why| {
-        let why = format!("{why}; partial: {}; {said}", result["partial"]);
-        let silent = errors == 0 && result["samples"] == 0;
-        Err(if silent { Wrong::Silent(why) } else { Wrong::Broken(why) })
+    let violation =
+        case.conditions.iter().find_map(|condition| condition.violation(&result, secs, case.in_flight));
+    violation.map_or(Ok(()), |reason| {
+        let reason = format!("{reason}; partial: {}; {stderr}", result["partial"]);
+        let no_response = errors == 0 && result["samples"] == 0;
+        Err(if no_response { CaseError::NoResponse(reason) } else { CaseError::Failed(reason) })
     })
 }
 
-fn listed() -> BTreeSet<String> {
+fn listed_workloads() -> BTreeSet<String> {
     let output = Command::new(LOADGEN).arg("list").output().expect("loadgen starts");
     let text = String::from_utf8(output.stdout).expect("text");
     let names = text.lines().filter(|line| !line.starts_with(' ') && !line.starts_with("not yet"));
     names.map(str::to_string).collect()
 }
 
-/// `only`: runs the cases whose name contains it.
-fn run(only: &str) -> Vec<String> {
+/// Runs the cases whose name contains `filter` and returns the failures.
+fn run(filter: &str) -> Vec<String> {
     let cases: BTreeSet<String> = CASES.iter().map(|case| case.name.to_string()).collect();
-    assert_eq!(listed(), cases, "each workload of the list has its case here");
-    let (cluster, consul) = (Cluster::start(), Null::start("consul"));
-    let wrong = Mutex::new(Vec::new());
+    assert_eq!(listed_workloads(), cases, "each workload of the list has its case here");
+    let (cluster, consul) = (Cluster::start(), NullServer::start("consul"));
+    let failures = Mutex::new(Vec::new());
     let check = |case: &Case| {
-        let since = Instant::now();
-        let found = measure(case, &cluster, &consul.1);
+        let start = Instant::now();
+        let result = run_case(case, &cluster, &consul.1);
         println!(
             "{:<22} {:>5} ms {}",
             case.name,
-            since.elapsed().as_millis(),
-            found.as_ref().map_or("WRONG", |()| "ok")
+            start.elapsed().as_millis(),
+            result.as_ref().map_or("WRONG", |()| "ok")
         );
-        if let Err(why) = found {
-            wrong.lock().expect("the mutex is not poisoned").push(format!("{}: {why}", case.name));
+        if let Err(reason) = result {
+            failures.lock().expect("the mutex is not poisoned").push(format!("{}: {reason}", case.name));
         }
     };
-    let wanted =
-        |harms: bool| CASES.iter().filter(move |case| case.harms == harms && case.name.contains(only));
-    let queue = Mutex::new(wanted(false).rev());
+    let select_cases = |injects_fault: bool| {
+        CASES.iter().filter(move |case| case.injects_fault == injects_fault && case.name.contains(filter))
+    };
+    let queue = Mutex::new(select_cases(false).rev());
     thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
@@ -436,23 +474,23 @@ fn run(only: &str) -> Vec<String> {
             });
         }
     });
-    for case in wanted(true) {
+    for case in select_cases(true) {
         check(case);
-        cluster.heal();
+        cluster.restart_dead_nodes();
     }
-    wrong.into_inner().expect("the mutex is not poisoned")
+    failures.into_inner().expect("the mutex is not poisoned")
 }
 
 fn main() -> ExitCode {
-    if let Some(ended) = cluster::as_quorate() {
-        return ended;
+    if let Some(exit_code) = cluster::run_if_node() {
+        return exit_code;
     }
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let only = words.first().filter(|word| !word.starts_with('-')).map_or("", String::as_str);
-    if words.iter().any(|word| word == "--list") {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let filter = args.first().filter(|arg| !arg.starts_with('-')).map_or("", String::as_str);
+    if args.iter().any(|arg| arg == "--list") {
         return ExitCode::SUCCESS;
     }
-    let wrong = run(only);
-    wrong.iter().for_each(|why| eprintln!("{why}"));
-    if wrong.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let failures = run(filter);
+    failures.iter().for_each(|reason| eprintln!("{reason}"));
+    if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,4 +1,4 @@
-//! Memory for direct I/O without copying: whole pages, aligned, reference-counted.
+//! Page-aligned, reference-counted buffers for zero-copy direct I/O.
 
 use std::fmt;
 use std::ops::Deref;
@@ -11,19 +11,20 @@ pub const PAGE: usize = 4096;
 #[derive(Clone)]
 struct Page([u8; PAGE]);
 
-/// The sizes, in pages, of which freed blocks are kept for reuse, and how many of each. These are the sizes of strips, and of the
-/// reads of single leaves.
+/// The block sizes, in pages, that are pooled for reuse. These are the sizes of extents and of single-leaf reads.
 ///
-/// glibc serves an aligned request only from a hole that is larger than the block. So the hole that a strip leaves between two
-/// long-lived allocations never fits the next strip. Under load, such holes took 2.5 GB beside a state of 4.5 GB.
-const POOLED: [usize; 6] = [1, 2, 3, 16, 32, 64];
-const SPARES_MAX: usize = 64;
+/// The pool avoids fragmentation. glibc serves an aligned allocation only from a hole that is larger than the block, so the hole
+/// that an extent leaves between two long-lived allocations never fits the next extent. Under load, such holes wasted 2.5 GB with
+/// a state of 4.5 GB.
+const POOLED_SIZES: [usize; 6] = [1, 2, 3, 16, 32, 64];
+const POOL_BLOCKS_MAX: usize = 64;
 
-/// Shared by all threads, because one stage fills a strip and another one drops it.
-static SPARES: [Mutex<Vec<Vec<Page>>>; POOLED.len()] = [const { Mutex::new(Vec::new()) }; POOLED.len()];
+/// The pools are global, because the thread that fills an extent may differ from the thread that drops it.
+static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] =
+    [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
 
-fn spares(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
-    let pool = &SPARES[POOLED.iter().position(|size| *size == pages)?];
+fn lock_pool(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
+    let pool = &POOLS[POOLED_SIZES.iter().position(|size| *size == pages)?];
     Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
@@ -38,14 +39,14 @@ pub struct BlockMut {
 pub struct Block(Arc<BlockMut>);
 
 impl BlockMut {
-    /// Has room for at least `capacity` bytes without reallocation; no bytes are in use yet.
+    /// Creates an empty block that can hold at least `capacity` bytes without reallocating.
     pub fn with_capacity(capacity: usize) -> BlockMut {
         let count = capacity.div_ceil(PAGE);
-        let spare = spares(count).and_then(|mut spares| spares.pop());
-        BlockMut { pages: spare.unwrap_or_else(|| Vec::with_capacity(count)), len: 0 }
+        let reused = lock_pool(count).and_then(|mut pool| pool.pop());
+        BlockMut { pages: reused.unwrap_or_else(|| Vec::with_capacity(count)), len: 0 }
     }
 
-    /// `len` zero bytes in use.
+    /// Creates a block of `len` zero bytes.
     pub fn zeroed(len: usize) -> BlockMut {
         let mut block = BlockMut::with_capacity(len);
         block.grow(len);
@@ -60,20 +61,20 @@ impl BlockMut {
         self.len == 0
     }
 
-    /// Appends a copy. Every byte of the log passes through here, so only the unused rest of new pages is cleared.
+    /// Appends `bytes`. This is a hot path for the log, so it zeroes only the unused tail of the new pages.
     pub fn extend(&mut self, bytes: &[u8]) {
         let (start, end) = (self.len, self.len + bytes.len());
-        let (held, wanted) = (self.pages.len(), end.div_ceil(PAGE));
-        self.pages.reserve(wanted - held);
-        // SAFETY: there is room for `wanted` pages, which contain `start..end`, and `bytes` cannot overlap them. All
-        // bytes of the new pages are written, since `start` is not after their beginning.
+        let (old_pages, new_pages) = (self.pages.len(), end.div_ceil(PAGE));
+        self.pages.reserve(new_pages - old_pages);
+        // SAFETY: the vector has capacity for `new_pages` pages, which contain `start..end`, and `bytes` cannot overlap them.
+        // Every byte of the new pages is initialised, because `start` is at or before their beginning.
         unsafe {
             let memory = self.pages.as_mut_ptr().cast::<u8>();
             memory.add(start).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
-            if wanted > held {
-                memory.add(end).write_bytes(0, wanted * PAGE - end);
+            if new_pages > old_pages {
+                memory.add(end).write_bytes(0, new_pages * PAGE - end);
             }
-            self.pages.set_len(wanted);
+            self.pages.set_len(new_pages);
         }
         self.len = end;
     }
@@ -82,30 +83,30 @@ impl BlockMut {
     pub fn grow(&mut self, count: usize) -> usize {
         let start = self.len;
         self.len += count;
-        let (held, wanted) = (self.pages.len(), self.len.div_ceil(PAGE));
-        self.pages.reserve(wanted - held);
-        // SAFETY: the room was just reserved, and a page of zeros is valid. `resize` would build each page elsewhere
-        // first.
+        let (old_pages, new_pages) = (self.pages.len(), self.len.div_ceil(PAGE));
+        self.pages.reserve(new_pages - old_pages);
+        // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize` would build a temporary page
+        // and copy it.
         unsafe {
-            self.pages.as_mut_ptr().add(held).write_bytes(0, wanted - held);
-            self.pages.set_len(wanted);
+            self.pages.as_mut_ptr().add(old_pages).write_bytes(0, new_pages - old_pages);
+            self.pages.set_len(new_pages);
         }
         start
     }
 
     #[inline]
     pub fn bytes(&self) -> &[u8] {
-        &whole(&self.pages)[..self.len]
+        &as_bytes(&self.pages)[..self.len]
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         let len = self.len;
         // SAFETY: `Page` is repr(C), exactly PAGE bytes of u8 without padding, so the vector's elements are
         // one initialised run of bytes; the borrow of `pages` is exclusive for the slice's life.
-        let all = unsafe {
+        let bytes = unsafe {
             std::slice::from_raw_parts_mut(self.pages.as_mut_ptr().cast::<u8>(), self.pages.len() * PAGE)
         };
-        &mut all[..len]
+        &mut bytes[..len]
     }
 
     /// Makes the pages immutable.
@@ -116,15 +117,15 @@ impl BlockMut {
 
 impl Drop for BlockMut {
     fn drop(&mut self) {
-        if let Some(mut spares) = spares(self.pages.capacity()).filter(|spares| spares.len() < SPARES_MAX) {
+        if let Some(mut pool) = lock_pool(self.pages.capacity()).filter(|pool| pool.len() < POOL_BLOCKS_MAX) {
             self.pages.clear();
-            spares.push(std::mem::take(&mut self.pages));
+            pool.push(std::mem::take(&mut self.pages));
         }
     }
 }
 
 impl Block {
-    pub fn copy_of(bytes: &[u8]) -> Block {
+    pub fn from_slice(bytes: &[u8]) -> Block {
         let mut block = BlockMut::with_capacity(bytes.len());
         block.extend(bytes);
         block.freeze()
@@ -132,7 +133,7 @@ impl Block {
 
     /// The bytes in use, with zeros up to the end of the last page, for direct writes.
     pub fn padded(&self) -> &[u8] {
-        whole(&self.0.pages)
+        as_bytes(&self.0.pages)
     }
 }
 
@@ -158,8 +159,8 @@ impl fmt::Debug for BlockMut {
 }
 
 #[inline]
-fn whole(pages: &[Page]) -> &[u8] {
-    // SAFETY: as in `bytes_mut`; shared here.
+fn as_bytes(pages: &[Page]) -> &[u8] {
+    // SAFETY: `Page` is exactly PAGE initialised bytes without padding, and the slice borrows `pages`.
     unsafe { std::slice::from_raw_parts(pages.as_ptr().cast::<u8>(), size_of_val(pages)) }
 }
 
@@ -168,15 +169,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_of_a_strip_is_reused_without_its_bytes() {
-        let first = Block::copy_of(&[7; 16 * PAGE]);
-        let at = first.as_ptr();
+    fn pooled_block_is_reused_and_zeroed() {
+        let first = Block::from_slice(&[7; 16 * PAGE]);
+        let address = first.as_ptr();
         drop(first);
-        let _splits_the_hole = vec![0u8; 8 * PAGE];
+        let _other_allocation = vec![0u8; 8 * PAGE];
         let mut second = BlockMut::with_capacity(16 * PAGE);
         second.extend(b"a");
         let second = second.freeze();
-        assert_eq!(second.as_ptr(), at);
+        assert_eq!(second.as_ptr(), address);
         assert!(second.padded().len() == PAGE && second.padded()[1..].iter().all(|&byte| byte == 0));
     }
 
@@ -191,16 +192,16 @@ mod tests {
         assert_eq!(block.padded().as_ptr() as usize % PAGE, 0);
         assert!(block.padded()[5005..].iter().all(|&b| b == 0));
         assert_eq!(&block[..6], b"hello\x07");
-        // Cross page borders in all ways, in memory that held other data.
+        // Cross page boundaries in every way, in memory that previously held other data.
         for first in [0, 1, 4095, 4096, 4097] {
             for second in [0, 1, 4095, 4096, 8192, 8193] {
-                drop(Block::copy_of(&[0xff; 16_384]));
+                drop(Block::from_slice(&[0xff; 16_384]));
                 let mut block = BlockMut::with_capacity(0);
                 block.extend(&vec![1; first]);
                 block.extend(&vec![2; second]);
                 let block = block.freeze();
-                let rest = (first + second).next_multiple_of(PAGE) - first - second;
-                assert_eq!(block.padded(), [vec![1; first], vec![2; second], vec![0; rest]].concat());
+                let padding = (first + second).next_multiple_of(PAGE) - first - second;
+                assert_eq!(block.padded(), [vec![1; first], vec![2; second], vec![0; padding]].concat());
             }
         }
     }

@@ -1,9 +1,9 @@
-//! The build that wrote a file: a build that cannot read the file names the one that can.
+//! The version of the build that wrote a file. A build that cannot read the file includes this version in its error.
 
 use std::fmt;
 
-/// A release's version, as stored in files. Its length and its offset in a file are the same in all formats, so that
-/// a build that cannot read the rest of the file can still read this.
+/// A release version as stored in files. Its length and offset are the same in all formats, so a build can read the version even
+/// if it cannot read the rest of the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Build([u8; Build::LENGTH]);
 
@@ -11,7 +11,7 @@ impl Build {
     pub const LENGTH: usize = 24;
 
     /// The running build.
-    pub fn this() -> Build {
+    pub fn current() -> Build {
         let mut text = [0; Build::LENGTH];
         let version = env!("CARGO_PKG_VERSION").as_bytes();
         let length = version.len().min(Build::LENGTH);
@@ -23,8 +23,8 @@ impl Build {
         &self.0
     }
 
-    /// Reads it from the start of `bytes`.
-    pub fn at(bytes: &[u8]) -> Build {
+    /// Reads the version from the start of `bytes`.
+    pub fn from_bytes(bytes: &[u8]) -> Build {
         Build(bytes[..Build::LENGTH].try_into().expect("just cut to length"))
     }
 }
@@ -47,6 +47,6 @@ impl fmt::Debug for Build {
 
 impl Default for Build {
     fn default() -> Build {
-        Build::this()
+        Build::current()
     }
 }

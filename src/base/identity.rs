@@ -5,22 +5,22 @@ use crate::NodeId;
 /// The names in a verified certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// Its subject in the notation of RFC 2253: `CN=ann,O=acme`.
+    /// The subject in RFC 2253 notation, such as `CN=ann,O=acme`.
     pub subject: String,
-    /// The nodes that it may speak for.
+    /// The node ids that the certificate authenticates.
     pub nodes: Vec<NodeId>,
-    /// The hosts that it names: DNS names, which may start with `*.`, and addresses.
+    /// The DNS names and IP addresses in the certificate. A DNS name may start with `*.`.
     pub hosts: Vec<String>,
 }
 
 impl Identity {
-    /// Whether it names this host. A wildcard stands for one label.
-    pub fn is_of(&self, host: &str) -> bool {
+    /// Whether the certificate is valid for `host`. A wildcard matches exactly one label.
+    pub fn matches_host(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.');
         let parent = host.split_once('.').map(|(_, parent)| parent);
-        self.hosts.iter().any(|named| match named.strip_prefix("*.") {
-            Some(above) => parent.is_some_and(|parent| parent.eq_ignore_ascii_case(above)),
-            None => named.eq_ignore_ascii_case(host),
+        self.hosts.iter().any(|pattern| match pattern.strip_prefix("*.") {
+            Some(domain) => parent.is_some_and(|parent| parent.eq_ignore_ascii_case(domain)),
+            None => pattern.eq_ignore_ascii_case(host),
         })
     }
 
@@ -44,10 +44,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_for_the_hosts_that_it_names() {
+    fn certificate_matches_its_hosts() {
         let hosts = ["10.0.0.4", "a.example", "*.etcd.example"].map(String::from).to_vec();
         let identity = Identity { hosts, ..Identity::default() };
-        for (host, is_named) in [
+        for (host, expected) in [
             ("10.0.0.4", true),
             ("10.0.0.5", false),
             ("A.example.", true),
@@ -56,7 +56,7 @@ mod tests {
             ("etcd.example", false),
             ("c.b.etcd.example", false),
         ] {
-            assert_eq!(identity.is_of(host), is_named, "{host}");
+            assert_eq!(identity.matches_host(host), expected, "{host}");
         }
     }
 
@@ -70,8 +70,8 @@ mod tests {
             ("CN=,O=acme", None),
             ("", None),
         ] {
-            let by = Identity { subject: subject.into(), ..Identity::default() };
-            assert_eq!(by.common_name().as_deref(), name, "{subject}");
+            let identity = Identity { subject: subject.into(), ..Identity::default() };
+            assert_eq!(identity.common_name().as_deref(), name, "{subject}");
         }
     }
 }

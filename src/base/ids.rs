@@ -17,7 +17,7 @@ macro_rules! number {
 }
 
 number!(
-    /// A replica, 1 to 255; 0 means none.
+    /// The id of a node, from 1 to 255. Zero means no node.
     NodeId(u8)
 );
 number!(
@@ -29,9 +29,9 @@ number!(
     Index(u64)
 );
 number!(
-    /// Identifies one opening of a data directory, and is greater than those of all earlier openings. It starts at the
-    /// wall-clock time of the format, in milliseconds, so that successive disks of a node id get different ones. It is
-    /// increased durably before the node sends anything.
+    /// Identifies one opening of a data directory and increases with every opening. The count starts at the wall-clock time of
+    /// formatting, in milliseconds, so successive disks of one node use different counts. The node persists the new count before
+    /// it sends any message.
     BootCount(u64)
 );
 number!(
@@ -39,14 +39,14 @@ number!(
     Nanos(u64)
 );
 
-/// Identifies a formatted data directory; drawn at random when it is formatted. The disk that replaces a lost one is another
-/// incarnation of the same node: it does not know what the lost one promised, so it must not vote in its place.
+/// A random id that a data directory gets when it is formatted. A replacement disk is a new incarnation of the same node. It does
+/// not know the promises of the lost disk, so it must not inherit that disk's vote.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// In a configuration: not known yet. Any incarnation of the node counts as the member.
-    pub const OPEN: Incarnation = Incarnation(0);
+    /// A placeholder in a configuration until the incarnation is known. It matches any incarnation of the node.
+    pub const UNKNOWN: Incarnation = Incarnation(0);
 }
 
 impl fmt::Debug for Incarnation {
@@ -74,8 +74,8 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// The first bytes of the SHA-256 hash of a data directory's public key. The whole key would not fit: the superblock has room
-/// for 16 bytes per member.
+/// The truncated SHA-256 hash of a data directory's public key. The superblock has only 16 bytes per member, too few for the
+/// whole key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 16]);
 
@@ -85,15 +85,15 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// A connection of one event loop. The generation distinguishes connections that used the same slot one after the other, so
-/// ids may be kept in tables: the id of a closed connection is simply not found.
+/// Identifies a connection within one event loop. The generation distinguishes successive connections in the same slot, so a
+/// stale id never matches a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     pub slot: u32,
     pub generation: u32,
 }
 
-/// Identifies a cluster; drawn at random when it is founded. Disks and peers of other clusters are refused.
+/// A random id that a cluster gets when it is created. Nodes reject disks and peers with a different id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
@@ -124,7 +124,7 @@ impl Index {
         Index(self.0 + 1)
     }
 
-    /// The predecessor; 0, the empty log, stays 0.
+    /// The previous index, saturating at 0.
     pub fn prev(self) -> Index {
         Index(self.0.saturating_sub(1))
     }
@@ -141,14 +141,14 @@ impl Nanos {
         self.0 / 1_000_000
     }
 
-    /// How long `bytes` take at `per_second`. Does not overflow for a state of many gigabytes.
+    /// The time needed to transfer `bytes` at `per_second` bytes per second. Uses 128-bit arithmetic to avoid overflow.
     pub fn for_bytes(bytes: u64, per_second: u64) -> Nanos {
         Nanos((u128::from(bytes) * 1_000_000_000 / u128::from(per_second)) as u64)
     }
 
-    /// `self + span`, saturating.
-    pub fn plus(self, span: Nanos) -> Nanos {
-        Nanos(self.0.saturating_add(span.0))
+    /// `self + duration`, saturating.
+    pub fn plus(self, duration: Nanos) -> Nanos {
+        Nanos(self.0.saturating_add(duration.0))
     }
 
     /// The time since `earlier`; zero if `earlier` is later than `self`.
@@ -159,31 +159,32 @@ impl Nanos {
 
 impl BootCount {
     /// The low bits of a boot count are random.
-    const CHANCE_BITS: u32 = 20;
+    const RANDOM_BITS: u32 = 20;
 
-    /// The boot count of the next opening: the upper bits count up, the lower ones are random. Without the random bits a
-    /// directory restored from an old copy would repeat boot counts, and the cluster would take its new commands for old ones.
-    pub fn next(self, chance: u64) -> BootCount {
-        let count = (self.0 >> BootCount::CHANCE_BITS) + 1;
-        BootCount(count << BootCount::CHANCE_BITS | chance >> (64 - BootCount::CHANCE_BITS))
+    /// Returns the next boot count, with incremented high bits and random low bits. Without the random bits, a directory restored
+    /// from an old copy would repeat boot counts, and the cluster would mistake its new commands for duplicates.
+    pub fn next(self, random: u64) -> BootCount {
+        let count = (self.0 >> BootCount::RANDOM_BITS) + 1;
+        BootCount(count << BootCount::RANDOM_BITS | random >> (64 - BootCount::RANDOM_BITS))
     }
 }
 
-/// The source of a command: an edge lane of one boot of one node. Its sequence numbers have no gaps.
+/// The source of a command, packed as node id (8 bits), edge id (8 bits) and boot count (48 bits). Each origin numbers its
+/// commands without gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin(pub u64);
 
 impl Origin {
-    pub fn new(node: NodeId, lane: u8, boot: BootCount) -> Origin {
+    pub fn new(node: NodeId, edge_id: u8, boot: BootCount) -> Origin {
         assert!(boot.0 < 1 << 48, "boot counts never reach 2^48");
-        Origin(u64::from(node.0) << 56 | u64::from(lane) << 48 | boot.0)
+        Origin(u64::from(node.0) << 56 | u64::from(edge_id) << 48 | boot.0)
     }
 
     pub fn node(self) -> NodeId {
         NodeId((self.0 >> 56) as u8)
     }
 
-    pub fn lane(self) -> u8 {
+    pub fn edge_id(self) -> u8 {
         (self.0 >> 48) as u8
     }
 
@@ -197,23 +198,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_counts_grow_and_do_not_repeat_after_a_copy_is_put_back() {
+    fn boot_counts_grow_and_stay_unique_after_restore() {
         let formatted = BootCount(1_780_000_000_000);
-        let [one, other] = [3 << 60, 5 << 60].map(|chance| formatted.next(chance));
-        assert!(one > formatted && other > formatted && one != other);
-        assert!(one.next(0) > other && other.next(0) > one);
-        // A process that restarts every second has enough for eight years.
-        assert!((1 << 48) - one.0 > (8 * 365 * 86_400) << BootCount::CHANCE_BITS);
+        let [first, second] = [3 << 60, 5 << 60].map(|random| formatted.next(random));
+        assert!(first > formatted && second > formatted && first != second);
+        assert!(first.next(0) > second && second.next(0) > first);
+        // The boot counts last for eight years at one restart per second.
+        assert!((1 << 48) - first.0 > (8 * 365 * 86_400) << BootCount::RANDOM_BITS);
     }
 
     #[test]
     fn origin_keeps_its_parts() {
         let origin = Origin::new(NodeId(3), 9, BootCount(77));
-        assert_eq!((origin.node(), origin.lane(), origin.boot()), (NodeId(3), 9, BootCount(77)));
+        assert_eq!((origin.node(), origin.edge_id(), origin.boot()), (NodeId(3), 9, BootCount(77)));
     }
 
     #[test]
-    fn a_span_for_bytes_does_not_overflow_with_a_large_state() {
+    fn for_bytes_does_not_overflow() {
         assert_eq!(Nanos::for_bytes(1 << 40, 256 << 20), Nanos::from_millis(4_096_000));
     }
 }

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-/// Declares a group of keys. Each is a flag and a key of the file with the same name; its help states its default.
-/// `with` adds another group, which reads the file separately.
+/// Declares a group of configuration keys. Each key is both a flag and a file key of the same name, and its help text states the
+/// default. `with` embeds another group, which is read from the file separately.
 #[macro_export]
 macro_rules! keys {
     (
@@ -31,16 +31,16 @@ macro_rules! keys {
     };
 }
 
-/// A value that cannot be used: its key, the reason, and what to write instead.
+/// An invalid configuration value. `reason` explains the error and how to correct it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{key}: {why}")]
-pub struct BadConfig {
+#[error("{key}: {reason}")]
+pub struct ConfigError {
     pub key: &'static str,
-    pub why: String,
+    pub reason: String,
 }
 
-pub fn bad(key: &'static str, why: impl Into<String>) -> BadConfig {
-    BadConfig { key, why: why.into() }
+pub fn config_error(key: &'static str, reason: impl Into<String>) -> ConfigError {
+    ConfigError { key, reason: reason.into() }
 }
 
 /// The address at which a door listens: ADDRESS:PORT, or `off`.
@@ -52,8 +52,8 @@ pub enum Listen {
 }
 
 impl Listen {
-    pub fn at(self) -> Option<SocketAddr> {
-        if let Listen::At(at) = self { Some(at) } else { None }
+    pub fn address(self) -> Option<SocketAddr> {
+        if let Listen::At(address) = self { Some(address) } else { None }
     }
 }
 
@@ -63,10 +63,10 @@ impl FromStr for Listen {
     fn from_str(text: &str) -> Result<Listen, String> {
         match text {
             "off" => Ok(Listen::Off),
-            at => at
+            address => address
                 .parse()
                 .map(Listen::At)
-                .map_err(|_| format!("{at:?} is neither ADDRESS:PORT, such as 127.0.0.1:2181, nor off")),
+                .map_err(|_| format!("{address:?} is neither ADDRESS:PORT, such as 127.0.0.1:2181, nor off")),
         }
     }
 }
@@ -79,9 +79,9 @@ impl TryFrom<String> for Listen {
     }
 }
 
-/// The default limit of connections per client address at this port; 0: no limit.
-pub fn per_address(at: SocketAddr) -> u32 {
-    if at.ip().is_loopback() { 0 } else { 1000 }
+/// The default limit of connections per client address for a listener at `address`. Zero means unlimited.
+pub fn default_conns_per_address(address: SocketAddr) -> u32 {
+    if address.ip().is_loopback() { 0 } else { 1000 }
 }
 
 /// A number of bytes, optionally with K, M, G or T after it (powers of 1024).

@@ -1,5 +1,5 @@
-//! The members of the cluster: each is a node *and* a certain incarnation of it. Changes go through the log, one voter at a
-//! time.
+//! Cluster membership. A member is a node id together with one incarnation of that node. Changes go through the log, one voter at
+//! a time.
 
 use crate::planted::{self, Bug};
 use crate::{Fingerprint, Incarnation, Index, MemberId, NodeId};
@@ -15,12 +15,12 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
     pub id: NodeId,
-    /// `OPEN` while unknown: for founders until they have connected to each other, for a learner until its first message.
+    /// `UNKNOWN` for the founding members until they have connected to each other, and for a learner until its first message.
     pub incarnation: Incarnation,
     pub role: Role,
-    /// Its peer address: the host's address or name, and the port.
+    /// The peer address, as `host:port`.
     pub address: String,
-    /// Its directory key. `None` until the leader has recorded it: see `replica::keys`.
+    /// The fingerprint of the data directory's key, or `None` until the leader has recorded it. See `replica::keys`.
     pub key: Option<Fingerprint>,
 }
 
@@ -29,26 +29,26 @@ impl Member {
         Member { id, incarnation, role, address: address.into(), key: None }
     }
 
-    /// Whether `address` has the form of a member's address. A name need not resolve.
-    pub fn can_be_at(address: &str) -> bool {
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-        let is_named = address.rsplit_once(':').is_some_and(|(host, port)| {
-            (1..250).contains(&host.len()) && host.bytes().all(plain) && port.parse::<u16>().is_ok()
+    /// Whether `address` is a well-formed `host:port`. The host name is not resolved.
+    pub fn is_valid_address(address: &str) -> bool {
+        let is_host_char = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+        let is_hostname = address.rsplit_once(':').is_some_and(|(host, port)| {
+            (1..250).contains(&host.len()) && host.bytes().all(is_host_char) && port.parse::<u16>().is_ok()
         });
-        is_named || address.parse::<std::net::SocketAddr>().is_ok()
+        is_hostname || address.parse::<std::net::SocketAddr>().is_ok()
     }
 
     /// Whether this incarnation of the node is the member.
-    pub fn is(&self, incarnation: Incarnation) -> bool {
-        self.is_open() || self.incarnation == incarnation || planted::is(Bug::VoteAfterWipe)
+    pub fn has_incarnation(&self, incarnation: Incarnation) -> bool {
+        self.is_incarnation_unknown() || self.incarnation == incarnation || planted::is(Bug::VoteAfterWipe)
     }
 
-    fn is_open(&self) -> bool {
-        self.incarnation == Incarnation::OPEN
+    fn is_incarnation_unknown(&self) -> bool {
+        self.incarnation == Incarnation::UNKNOWN
     }
 }
 
-/// The host in `host:port`, as certificates name it: an IPv6 address without brackets.
+/// Returns the host of `host:port` in the form that certificates use, without brackets around an IPv6 address.
 pub fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
@@ -72,8 +72,8 @@ impl Membership {
         Membership { members, plan: Plan::default() }
     }
 
-    /// Voters 1 to `count`, each with its id as its incarnation, and without addresses: for tests.
-    pub fn of_voters(count: u8) -> Membership {
+    /// Creates a test configuration of voters 1 to `count`, without addresses. Each voter's incarnation equals its id.
+    pub fn with_voters(count: u8) -> Membership {
         let voter = |id| Member::new(NodeId(id), Incarnation(u64::from(id)), Role::Voter, "");
         Membership::new((1..=count).map(voter).collect())
     }
@@ -86,21 +86,23 @@ impl Membership {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The role of this incarnation of the node. `None` if the configuration does not name it.
-    pub fn role(&self, voice: MemberId) -> Option<Role> {
-        self.member(voice.id).filter(|member| member.is(voice.incarnation)).map(|member| member.role)
+    /// The role of `member_id`, or `None` if that incarnation is not a member.
+    pub fn role(&self, member_id: MemberId) -> Option<Role> {
+        self.member(member_id.id)
+            .filter(|member| member.has_incarnation(member_id.incarnation))
+            .map(|member| member.role)
     }
 
-    pub fn names(&self, voice: MemberId) -> bool {
-        self.role(voice).is_some()
+    pub fn contains(&self, member_id: MemberId) -> bool {
+        self.role(member_id).is_some()
     }
 
-    pub fn is_voter(&self, voice: MemberId) -> bool {
-        self.role(voice) == Some(Role::Voter)
+    pub fn is_voter(&self, member_id: MemberId) -> bool {
+        self.role(member_id) == Some(Role::Voter)
     }
 
     /// The member whose data directory has this key.
-    pub fn of_key(&self, key: Fingerprint) -> Option<&Member> {
+    pub fn member_by_key(&self, key: Fingerprint) -> Option<&Member> {
         self.members.iter().find(|member| member.key == Some(key))
     }
 
@@ -113,59 +115,59 @@ impl Membership {
         self.members.iter().filter(|member| member.role == Role::Voter)
     }
 
-    /// This incarnation is the only voter.
-    pub fn is_alone(&self, voice: MemberId) -> bool {
-        self.voters().count() == 1 && self.is_voter(voice)
+    /// Whether `member_id` is the only voter.
+    pub fn is_sole_voter(&self, member_id: MemberId) -> bool {
+        self.voters().count() == 1 && self.is_voter(member_id)
     }
 
-    /// Some founders' incarnations are not recorded yet: any disk formatted for them counts as the member.
-    pub fn is_open(&self) -> bool {
-        self.voters().any(Member::is_open)
+    /// Whether the incarnation of a founding voter is not recorded yet. Until then, any disk formatted with its id counts as that
+    /// voter.
+    pub fn has_unknown_incarnations(&self) -> bool {
+        self.voters().any(Member::is_incarnation_unknown)
     }
 
-    /// How many voters make a decision. While founders' incarnations are unknown, all voters must agree: a founder whose
-    /// disk is replaced meanwhile could vote twice, but the others cannot, so two leaders, or two decisions, cannot both
-    /// have all votes.
+    /// The quorum size for elections and commits. While any founder's incarnation is unknown, the quorum is all voters. A founder
+    /// whose disk is replaced could vote twice, but the other founders cannot, so two conflicting votes cannot both be unanimous.
     pub fn majority(&self) -> usize {
         let voters = self.voters().count();
-        if self.is_open() { voters } else { voters / 2 + 1 }
+        if self.has_unknown_incarnations() { voters } else { voters / 2 + 1 }
     }
 
-    /// How many voters without an entry prove that it was never committed. With fixed voters, N - majority + 1 would be
-    /// enough. But the entry may itself add or remove a voter, or may have been counted by the configuration that follows. A
-    /// majority overlaps with every majority of such a neighbouring configuration; half of an even number does not.
-    pub fn absence(&self) -> usize {
+    /// The number of voters that must lack an entry to prove that it was never committed. With fixed voters, N - majority + 1
+    /// would be enough. But the entry may itself add or remove a voter, or the next configuration may have committed it. A
+    /// majority overlaps every majority of such an adjacent configuration, whereas exactly half of the voters may not.
+    pub fn nack_quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
-    /// The highest index that a majority of voters holds; `held` returns the index of each voter.
-    pub fn quorum_index(&self, held: impl Fn(&Member) -> Index) -> Index {
-        let mut all: [Index; MEMBERS_MAX] = [Index(0); MEMBERS_MAX];
+    /// The highest index that a majority of voters holds; `match_index` returns the index of each voter.
+    pub fn quorum_index(&self, match_index: impl Fn(&Member) -> Index) -> Index {
+        let mut indexes: [Index; MEMBERS_MAX] = [Index(0); MEMBERS_MAX];
         let mut count = 0;
         for member in &self.members {
             if member.role == Role::Voter || planted::is(Bug::CountLearners) {
-                all[count] = held(member);
+                indexes[count] = match_index(member);
                 count += 1;
             }
         }
         if count == 0 {
             return Index(0);
         }
-        let held = &mut all[..count];
-        held.sort_unstable();
-        held[count - self.majority()]
+        let match_index = &mut indexes[..count];
+        match_index.sort_unstable();
+        match_index[count - self.majority()]
     }
 
-    /// The configuration with this member, which replaces any member of the same id.
-    pub fn with(&self, member: Member) -> Membership {
-        let mut config = self.without(member.id);
+    /// Returns a copy that contains `member`, replacing any member with the same id.
+    pub fn with_member(&self, member: Member) -> Membership {
+        let mut config = self.without_member(member.id);
         config.members.push(member);
         config.members.sort();
         assert!(config.members.len() <= MEMBERS_MAX);
         config
     }
 
-    pub fn without(&self, id: NodeId) -> Membership {
+    pub fn without_member(&self, id: NodeId) -> Membership {
         let mut config = self.clone();
         config.members.retain(|member| member.id != id);
         config
@@ -178,20 +180,20 @@ impl Membership {
         config
     }
 
-    /// Whether this configuration may follow `before`: their voters differ by one at most. Another incarnation counts as
+    /// Whether this configuration may follow `previous`: their voters differ by one at most. Another incarnation counts as
     /// another voter; recording the incarnation of a founder is not a change.
-    pub fn follows(&self, before: &Membership) -> bool {
-        let same = |new: &Member, old: &Member| {
-            new.id == old.id && (old.is_open() || old.incarnation == new.incarnation)
+    pub fn can_follow(&self, previous: &Membership) -> bool {
+        let is_same = |new: &Member, old: &Member| {
+            new.id == old.id && (old.is_incarnation_unknown() || old.incarnation == new.incarnation)
         };
-        let gained = self.voters().filter(|new| !before.voters().any(|old| same(new, old))).count();
-        let lost = before.voters().filter(|old| !self.voters().any(|new| same(new, old))).count();
-        gained + lost <= 1 && self.voters().count() > 0
+        let added = self.voters().filter(|new| !previous.voters().any(|old| is_same(new, old))).count();
+        let removed = previous.voters().filter(|old| !self.voters().any(|new| is_same(new, old))).count();
+        added + removed <= 1 && self.voters().count() > 0
     }
 
-    /// Appends `count u8`, for each member `id u8, role u8, incarnation u64, length u8, address`, then the plan. If any
-    /// member has a key, `count u8` follows, and for each that has one `id u8, key 16`. Release 0.2.0 ignores the bytes
-    /// after the plan.
+    /// Appends `count u8`, then `id u8, role u8, incarnation u64, length u8, address` for each member, then the plan. If any
+    /// member has a key, `count u8` follows, then `id u8, key [u8; 16]` for each key. Release 0.2.0 ignores the bytes after the
+    /// plan.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.members.len() as u8);
         for member in &self.members {
@@ -212,7 +214,7 @@ impl Membership {
         }
     }
 
-    /// Decodes a configuration; `None` if the bytes are not one.
+    /// Decodes a configuration. Returns `None` if the input is malformed.
     pub fn decode(input: &mut &[u8]) -> Option<Membership> {
         let (&count, mut rest) = input.split_first()?;
         let mut members = Vec::new();
@@ -242,29 +244,29 @@ impl Membership {
             rest = keys;
         }
         *input = rest;
-        let valid = members.len() <= MEMBERS_MAX && members.is_sorted_by(|a, b| a.id < b.id);
-        valid.then_some(Membership { members, plan })
+        let is_valid = members.len() <= MEMBERS_MAX && members.is_sorted_by(|a, b| a.id < b.id);
+        is_valid.then_some(Membership { members, plan })
     }
 }
 
 /// A change of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The node follows the log without a vote. If a member has this id, it loses its vote.
-    Learner {
+    /// Adds a non-voting member. An existing member with this id loses its vote.
+    AddLearner {
         id: NodeId,
         incarnation: Incarnation,
         address: String,
     },
     /// The learner becomes a voter, once it has all but the last few batches.
-    Voter {
+    Promote {
         id: NodeId,
     },
     Remove {
         id: NodeId,
     },
-    /// The member gets another address.
-    Move {
+    /// Changes the member's peer address.
+    UpdateAddress {
         id: NodeId,
         address: String,
     },
@@ -273,37 +275,41 @@ pub enum Step {
 impl Step {
     pub fn id(&self) -> NodeId {
         match *self {
-            Step::Learner { id, .. } | Step::Voter { id } | Step::Remove { id } | Step::Move { id, .. } => id,
+            Step::AddLearner { id, .. }
+            | Step::Promote { id }
+            | Step::Remove { id }
+            | Step::UpdateAddress { id, .. } => id,
         }
     }
 }
 
-/// The maximum number of steps of a plan: a configuration must fit into the superblock.
+/// The maximum number of steps in a plan, chosen so that a configuration fits into the superblock.
 pub const STEPS_MAX: usize = 12;
 
+/// The pending steps of a membership change. The plan is replicated with the configuration, so a new leader can continue it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The index of the entry that began the plan; identifies it.
-    pub since: Index,
+    /// The index of the entry that started the plan. It serves as the plan's id.
+    pub start_index: Index,
     pub steps: Vec<Step>,
 }
 
 impl Plan {
-    pub fn new(since: Index, steps: Vec<Step>) -> Plan {
+    pub fn new(start_index: Index, steps: Vec<Step>) -> Plan {
         assert!(steps.len() <= STEPS_MAX);
-        Plan { since, steps }
+        Plan { start_index, steps }
     }
 
-    /// `since u64, count u8`, then for each step `kind u8, id u8, incarnation u64, length u8, address`.
+    /// Appends `start_index u64, count u8`, then `kind u8, id u8, incarnation u64, length u8, address` for each step.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.since.0.to_le_bytes());
+        out.extend_from_slice(&self.start_index.0.to_le_bytes());
         out.push(self.steps.len() as u8);
         for step in &self.steps {
             let (kind, id, incarnation, address) = match step {
-                Step::Learner { id, incarnation, address } => (0, id, *incarnation, address.as_str()),
-                Step::Voter { id } => (1, id, Incarnation::OPEN, ""),
-                Step::Remove { id } => (2, id, Incarnation::OPEN, ""),
-                Step::Move { id, address } => (3, id, Incarnation::OPEN, address.as_str()),
+                Step::AddLearner { id, incarnation, address } => (0, id, *incarnation, address.as_str()),
+                Step::Promote { id } => (1, id, Incarnation::UNKNOWN, ""),
+                Step::Remove { id } => (2, id, Incarnation::UNKNOWN, ""),
+                Step::UpdateAddress { id, address } => (3, id, Incarnation::UNKNOWN, address.as_str()),
             };
             out.extend_from_slice(&[kind, id.0]);
             out.extend_from_slice(&incarnation.0.to_le_bytes());
@@ -313,7 +319,7 @@ impl Plan {
     }
 
     pub fn decode(input: &mut &[u8]) -> Option<Plan> {
-        let (since, rest) = input.split_first_chunk::<8>()?;
+        let (start_index, rest) = input.split_first_chunk::<8>()?;
         let (&count, mut rest) = rest.split_first()?;
         let mut steps = Vec::new();
         for _ in 0..count {
@@ -323,18 +329,21 @@ impl Plan {
             let (address, tail) = tail.split_at_checked(len as usize)?;
             let (id, address) = (NodeId(id), std::str::from_utf8(address).ok()?.to_owned());
             steps.push(match kind {
-                0 => {
-                    Step::Learner { id, incarnation: Incarnation(u64::from_le_bytes(*incarnation)), address }
-                }
-                1 => Step::Voter { id },
+                0 => Step::AddLearner {
+                    id,
+                    incarnation: Incarnation(u64::from_le_bytes(*incarnation)),
+                    address,
+                },
+                1 => Step::Promote { id },
                 2 => Step::Remove { id },
-                3 => Step::Move { id, address },
+                3 => Step::UpdateAddress { id, address },
                 _ => return None,
             });
             rest = tail;
         }
         *input = rest;
-        (steps.len() <= STEPS_MAX).then_some(Plan { since: Index(u64::from_le_bytes(*since)), steps })
+        (steps.len() <= STEPS_MAX)
+            .then_some(Plan { start_index: Index(u64::from_le_bytes(*start_index)), steps })
     }
 }
 
@@ -354,60 +363,64 @@ mod tests {
 
     #[test]
     fn the_majority_holds_the_quorum_index() {
-        let held = |member: &Member| Index([0, 5, 9, 7, 1, 3][member.id.0 as usize]);
-        assert_eq!(Membership::of_voters(1).quorum_index(held), Index(5));
-        assert_eq!(Membership::of_voters(2).quorum_index(held), Index(5));
-        assert_eq!(Membership::of_voters(3).quorum_index(held), Index(7));
-        assert_eq!(Membership::of_voters(5).quorum_index(held), Index(5));
-        assert_eq!((Membership::of_voters(5).absence(), Membership::of_voters(4).absence()), (3, 3));
+        let match_index = |member: &Member| Index([0, 5, 9, 7, 1, 3][member.id.0 as usize]);
+        assert_eq!(Membership::with_voters(1).quorum_index(match_index), Index(5));
+        assert_eq!(Membership::with_voters(2).quorum_index(match_index), Index(5));
+        assert_eq!(Membership::with_voters(3).quorum_index(match_index), Index(7));
+        assert_eq!(Membership::with_voters(5).quorum_index(match_index), Index(5));
+        assert_eq!(
+            (Membership::with_voters(5).nack_quorum(), Membership::with_voters(4).nack_quorum()),
+            (3, 3)
+        );
     }
 
     #[test]
     fn only_one_voter_changes_at_a_time() {
-        let three = Membership::of_voters(3);
-        let four = three.with(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
-        assert!(four.follows(&three) && three.follows(&four));
-        assert!(!three.without(NodeId(1)).follows(&four));
+        let three_voters = Membership::with_voters(3);
+        let four_voters =
+            three_voters.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
+        assert!(four_voters.can_follow(&three_voters) && three_voters.can_follow(&four_voters));
+        assert!(!three_voters.without_member(NodeId(1)).can_follow(&four_voters));
         let mut bytes = Vec::new();
-        four.encode(&mut bytes);
-        assert_eq!(Membership::decode(&mut &bytes[..]), Some(four));
+        four_voters.encode(&mut bytes);
+        assert_eq!(Membership::decode(&mut &bytes[..]), Some(four_voters));
     }
 
     #[test]
     fn another_incarnation_is_another_voter() {
-        let three = Membership::of_voters(3);
-        let again = Member::new(NodeId(3), Incarnation(33), Role::Voter, "");
+        let three_voters = Membership::with_voters(3);
+        let replacement = Member::new(NodeId(3), Incarnation(33), Role::Voter, "");
         let (old, new) = (
             MemberId { id: NodeId(3), incarnation: Incarnation(3) },
             MemberId { id: NodeId(3), incarnation: Incarnation(33) },
         );
-        assert!(three.is_voter(old) && !three.names(new));
-        let swapped = three.with(again.clone());
-        assert!(!swapped.follows(&three), "one lost and one gained are two");
-        let learner = three.with(Member { role: Role::Learner, ..again });
-        assert!(learner.follows(&three) && swapped.follows(&learner));
+        assert!(three_voters.is_voter(old) && !three_voters.contains(new));
+        let swapped = three_voters.with_member(replacement.clone());
+        assert!(!swapped.can_follow(&three_voters), "one lost and one gained are two");
+        let learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
+        assert!(learner.can_follow(&three_voters) && swapped.can_follow(&learner));
     }
 
     #[test]
     fn founders_with_unknown_incarnations_must_be_unanimous() {
-        let open = |id| Member::new(NodeId(id), Incarnation::OPEN, Role::Voter, "");
-        let founding = Membership::new((1..=3).map(open).collect());
-        assert_eq!((founding.majority(), founding.absence()), (3, 2));
+        let founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
+        let founding = Membership::new((1..=3).map(founder).collect());
+        assert_eq!((founding.majority(), founding.nack_quorum()), (3, 2));
         assert!(founding.is_voter(MemberId { id: NodeId(2), incarnation: Incarnation(77) }));
-        let named = Membership::of_voters(3);
-        assert!(named.follows(&founding) && !founding.follows(&named));
-        assert_eq!(named.majority(), 2);
+        let resolved = Membership::with_voters(3);
+        assert!(resolved.can_follow(&founding) && !founding.can_follow(&resolved));
+        assert_eq!(resolved.majority(), 2);
     }
 
     #[test]
     fn the_encoded_membership_includes_its_plan() {
-        let mut config = Membership::of_voters(3);
+        let mut config = Membership::with_voters(3);
         config.plan = Plan::new(
             Index(9),
             vec![
-                Step::Learner { id: NodeId(4), incarnation: Incarnation::OPEN, address: "b:2".into() },
-                Step::Voter { id: NodeId(4) },
-                Step::Move { id: NodeId(2), address: "c:3".into() },
+                Step::AddLearner { id: NodeId(4), incarnation: Incarnation::UNKNOWN, address: "b:2".into() },
+                Step::Promote { id: NodeId(4) },
+                Step::UpdateAddress { id: NodeId(2), address: "c:3".into() },
                 Step::Remove { id: NodeId(1) },
             ],
         );
@@ -422,16 +435,19 @@ mod tests {
     /// Release 0.2.0 reads the same members, and a configuration without keys is encoded as before.
     #[test]
     fn keys_are_encoded_after_all_fields_that_earlier_releases_read() {
-        let (config, mut without) = (Membership::of_voters(3), Vec::new());
-        config.encode(&mut without);
+        let (config, mut keyless_bytes) = (Membership::with_voters(3), Vec::new());
+        config.encode(&mut keyless_bytes);
         let key = Fingerprint([7; 16]);
-        let keyed = config.with(Member { key: Some(key), ..config.members()[1].clone() });
+        let with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
         let mut bytes = Vec::new();
-        keyed.encode(&mut bytes);
-        assert_eq!((&bytes[..without.len()], bytes.len()), (&without[..], without.len() + 18));
-        assert_eq!(Membership::decode(&mut &bytes[..]), Some(keyed.clone()));
+        with_key.encode(&mut bytes);
+        assert_eq!(
+            (&bytes[..keyless_bytes.len()], bytes.len()),
+            (&keyless_bytes[..], keyless_bytes.len() + 18)
+        );
+        assert_eq!(Membership::decode(&mut &bytes[..]), Some(with_key.clone()));
         assert_eq!(Membership::decode(&mut &bytes[..bytes.len() - 1]), None);
-        assert_eq!(keyed.of_key(key).map(|member| member.id), Some(NodeId(2)));
-        assert!(keyed.has_keys() && !config.has_keys() && keyed.follows(&config));
+        assert_eq!(with_key.member_by_key(key).map(|member| member.id), Some(NodeId(2)));
+        assert!(with_key.has_keys() && !config.has_keys() && with_key.can_follow(&config));
     }
 }

@@ -43,7 +43,7 @@ bugs! {
     SkipCompletionFence = "skip-completion-fence",
     /// Journal: a failed write is treated as successful.
     ForgiveFailedFlush = "forgive-failed-flush",
-    /// Journal: marks are reported durable before they are.
+    /// Journal: the hard state is reported as durable before it is flushed.
     MarkBeforeFlush = "mark-before-flush",
     /// Journal: recovery takes the oldest valid superblock copy, not the newest.
     OldestSuperblock = "oldest-superblock",
@@ -65,67 +65,67 @@ bugs! {
     RepairInMemory = "repair-in-memory",
     /// Order: a snapshot that does not load is removed before another is loaded.
     DropBeforeLoaded = "drop-before-loaded",
-    /// Agreement: at startup, all snapshots except the log's base are removed without being read.
+    /// Consensus: at startup, all snapshots except the log's base are removed without being read.
     DebrisUnread = "debris-unread",
     /// Store: a snapshot counts as verified without being read back.
     SkipReadBack = "skip-read-back",
-    /// Agreement: the history epoch is raised before its data is durable.
+    /// Consensus: the last epoch is raised before its batches are durable.
     HistoryBeforeData = "history-before-data",
-    /// Agreement: a candidate is answered before the promise is durable.
+    /// Consensus: a vote is sent before the promise is durable.
     PromiseBeforeFlush = "promise-before-flush",
-    /// Agreement: one vote per candidate instead of one per epoch.
+    /// Consensus: a node votes once per candidate instead of once per epoch.
     VoteTwice = "vote-twice",
-    /// Agreement: a node whose disk was wiped votes as if it had lost nothing.
+    /// Consensus: a node whose disk was wiped votes as if it had lost nothing.
     VoteAfterWipe = "vote-after-wipe",
-    /// Agreement: votes compare `promised` instead of the history.
+    /// Consensus: voters compare the promised epoch instead of the last epoch.
     VoteByPromise = "vote-by-promise",
-    /// Agreement: a candidate with a shorter log of the same epoch gets the vote.
+    /// Consensus: a candidate with a shorter log of the same epoch gets the vote.
     VoteForShorter = "vote-for-shorter",
-    /// Agreement: entries of earlier epochs are committed by counting copies.
+    /// Consensus: entries of earlier epochs are committed by counting replicas.
     CountOldEpochs = "count-old-epochs",
-    /// Agreement: match positions survive a change of epoch.
+    /// Consensus: match indexes survive a change of epoch.
     KeepMatches = "keep-matches",
-    /// Agreement: acknowledgements count regardless of their epoch.
+    /// Consensus: acknowledgements count regardless of their epoch.
     SkipAckEpoch = "skip-ack-epoch",
-    /// Agreement: commits are counted with the previous configuration.
+    /// Consensus: the commit quorum uses the previous configuration.
     CountWrongConfig = "count-wrong-config",
-    /// Agreement: learners count towards the quorum.
+    /// Consensus: learners count towards the quorum.
     CountLearners = "count-learners",
-    /// Agreement: a truncated configuration stays in force.
+    /// Consensus: a truncated configuration stays in effect.
     KeepTruncatedConfig = "keep-truncated-config",
-    /// Agreement: a second change is proposed while the first is not committed.
+    /// Consensus: a second membership change is proposed before the first is committed.
     TwoChangesAtOnce = "two-changes-at-once",
-    /// Agreement: a slot that is proven absent gets an empty batch of the epoch before.
+    /// Consensus: a slot that is proven absent is filled with an empty batch of the preceding epoch.
     FillAbsentSlot = "fill-absent-slot",
-    /// Agreement: a node that has lost its state never leads, even if only it can complete the other logs.
+    /// Consensus: a node that has lost its state never leads, even if no other node can complete the logs.
     LeadWithStateOnly = "lead-with-state-only",
-    /// Agreement: the leader does not resend batches that a follower is missing.
+    /// Consensus: the leader does not resend batches that a follower is missing.
     NeverResend = "never-resend",
-    /// Agreement: a follower adopts the leader's commit index although its own log may differ.
+    /// Consensus: a follower adopts the leader's commit index although its own log may differ.
     CommitUnmatched = "commit-unmatched",
-    /// Agreement: a follower does not check an append against the preceding entry.
+    /// Consensus: a follower does not check an append against the preceding entry.
     SkipPrevCheck = "skip-prev-check",
-    /// Agreement: a read index is answered without confirmation by a quorum.
+    /// Consensus: a read index is returned without confirmation by a quorum.
     ReadWithoutQuorum = "read-without-quorum",
-    /// Agreement: the epoch is not checked again when a read index returns.
+    /// Consensus: the epoch is not rechecked when a read index response arrives.
     SkipReadEpoch = "skip-read-epoch",
-    /// Agreement: a read index is answered before this epoch's first batch is committed.
+    /// Consensus: a read index is returned before the epoch's first batch is committed.
     ReadBeforeOpen = "read-before-open",
-    /// Agreement: answers to probes sent before the ticket count for it.
+    /// Consensus: a read is confirmed by responses to read rounds that started before the read.
     CountEarlyProbes = "count-early-probes",
-    /// Agreement: the leader keeps its lease after it has started a leadership transfer.
+    /// Consensus: the leader keeps its lease after it has started a leadership transfer.
     LeaseOutlivesTransfer = "lease-outlives-transfer",
-    /// Agreement: a hint that the leader has died releases a follower from the lease.
+    /// Consensus: a hint that the leader has died releases a follower from the lease.
     LeaseIgnoresHint = "lease-ignored-by-hints",
-    /// Agreement: a restarted node ignores the lease that it may have granted before the restart.
+    /// Consensus: a restarted node ignores the lease that it may have granted before the restart.
     LeaseForgottenByRestart = "lease-forgotten-by-restart",
-    /// Agreement: messages from non-members are accepted.
+    /// Consensus: messages from non-members are accepted.
     HearStrangers = "hear-strangers",
-    /// Agreement: messages are ignored if this node's log does not list their sender as a member yet.
+    /// Consensus: messages are ignored if this node's log does not list their sender as a member yet.
     DeafToNewMembers = "deaf-to-new-members",
     /// Apply: batches are applied when appended, not when committed.
     ApplyUncommitted = "apply-uncommitted",
-    /// Apply: reads are answered at once, before their ticket is applied.
+    /// Apply: reads are served before their read index is applied.
     SkipReadWait = "skip-read-wait",
     /// Apply: a snapshot records an index that does not match its state.
     SnapshotWrongIndex = "snapshot-wrong-index",
@@ -133,7 +133,7 @@ bugs! {
     SnapshotBeforeLog = "snapshot-before-log",
     /// Follower: batches are acknowledged as durable as soon as they are received.
     AckReceived = "ack-received",
-    /// ZooKeeper door: events and replies overtake a long read that was answered from an earlier state.
+    /// ZooKeeper door: events and replies overtake a long read that was served from an earlier state.
     OvertakeLongRead = "overtake-long-read",
     /// Apply: the last good snapshot is removed before the new one is verified.
     PurgeLastSnapshot = "purge-last-snapshot",
@@ -185,7 +185,7 @@ bugs! {
     TellTheBarred = "tell-the-barred",
     /// ZooKeeper door: restored watches do not report missed changes.
     MissedUntold = "missed-untold",
-    /// ZooKeeper door: a sync is answered by this node alone.
+    /// ZooKeeper door: a sync completes locally, without contacting the leader.
     LocalSync = "local-sync",
     /// etcd door: a renewal is acknowledged before it is in the log.
     RenewAtOnce = "renew-at-once",
@@ -195,7 +195,7 @@ bugs! {
     SplitRevision = "split-revision",
     /// etcd door: linearizable ranges are served from the local state.
     LocalRange = "local-range",
-    /// etcd door: a write with an unknown outcome is reported as refused.
+    /// etcd door: a write with an unknown outcome is reported as rejected.
     UnknownRefused = "unknown-refused",
     /// etcd door: a lock is granted although other clients hold it or are ahead in the queue.
     LockPastOthers = "lock-past-others",
@@ -241,33 +241,33 @@ bugs! {
     KeepLocks = "keep-locks",
     /// Catalog: the checks of a dead server are not reassigned.
     KeepOwners = "keep-owners",
-    /// Checkpoint: the root is written before the last strips are durable.
+    /// Checkpoint: the root is written before the last extents are durable.
     RootBeforeStrips = "root-before-strips",
-    /// Checkpoint: a failed write of a strip counts as done.
+    /// Checkpoint: a failed extent write is treated as successful.
     ForgiveFailedStrip = "forgive-failed-strip",
-    /// Checkpoint: a leaf is collected after a later change.
+    /// Checkpoint: a collected leaf includes a change made after the checkpoint began.
     CollectLaterChange = "collect-later-change",
     /// Checkpoint: the right half of a split does not count as changed.
     ForgetSplit = "forget-split",
     /// Checkpoint: a removed leaf stays in the index.
     KeepRemovedLeaf = "keep-removed-leaf",
-    /// Checkpoint: a leaf keeps the notes that it had in the previous checkpoint.
+    /// Checkpoint: a leaf keeps its summaries from the previous checkpoint.
     KeepOldNotes = "keep-old-notes",
     /// Checkpoint: pages are written before the cluster has reached their feature level.
     PagesTooEarly = "pages-too-early",
-    /// Checkpoint: a strip is used again although an older root still needs it.
+    /// Checkpoint: an extent's slot is reused although an older root still needs the extent.
     ReuseStripEarly = "reuse-strip-early",
     /// Checkpoint: the log is recycled up to the newest root instead of the log's base.
     RecycleToNewestRoot = "recycle-to-newest-root",
-    /// Checkpoint: log and roots are given up before the superblock with the new base is durable.
+    /// Checkpoint: the log and roots are released before the superblock with the new base is durable.
     RecycleBeforeSuper = "recycle-before-super",
-    /// Checkpoint: a node that has fallen back to an older root uses the strips of the newest one.
+    /// Checkpoint: a node that has fallen back to an older root uses the extents of the newest root.
     StripsOfNewestRoot = "strips-of-newest-root",
-    /// Checkpoint: an abandoned checkpoint frees strips that the previous one needs.
+    /// Checkpoint: an abandoned checkpoint frees extents that the previous checkpoint needs.
     FreeWhenAbandoned = "free-when-abandoned",
     /// Checkpoint: the cleaner moves a leaf that has changed since the checkpoint began.
     MoveChangedLeaf = "move-changed-leaf",
-    /// Checkpoint: the leaves of a transaction's else branch are not requested in advance.
+    /// Checkpoint: the leaves of a transaction's else branch are not prefetched.
     WantThenOnly = "want-then-only",
     /// Checkpoint: a leaf's entry keeps the number of records that it had in the previous checkpoint.
     KeepOldCount = "keep-old-count",
@@ -277,17 +277,17 @@ bugs! {
     EvictChanged = "evict-changed",
     /// Memory: a leaf that a command waits for may be evicted, and the command runs nevertheless.
     EvictWanted = "evict-wanted",
-    /// Memory: a picture does not hold the strips of its checkpoint.
+    /// Memory: a read view does not pin the extents of its checkpoint.
     PictureHoldsNothing = "picture-holds-nothing",
-    /// Repair: a leaf that was read is not compared with its check.
+    /// Repair: a leaf's checksum is not verified after a read.
     SkipLeafCheck = "skip-leaf-check",
-    /// Repair: a peer's leaf is compared with the check that the peer has computed, not with the one in the index.
+    /// Repair: a peer's leaf is verified against the peer's checksum instead of the checksum in the local index.
     CheckFromLeaf = "check-from-leaf",
-    /// Repair: a peer's current records are taken, although they may have changed.
+    /// Repair: a peer's current records are accepted, although they may have changed.
     TakeLaterRecords = "take-later-records",
-    /// Difference: a removed leaf does not count as a change of its neighbour.
+    /// Delta: removing a leaf does not mark its neighbour as changed.
     RemoveWithoutTrace = "remove-without-trace",
-    /// Difference: a member counts as having a peer's checkpoint before all of it is durable.
+    /// Delta: a checkpoint from a peer counts as received before it is fully durable.
     ReceivedBeforeDurable = "received-before-durable",
     /// Machine: the stored result of a request depends on whether its client waits on this node.
     ResultByWaiter = "result-by-waiter",
@@ -315,13 +315,13 @@ bugs! {
     JumpUntold = "jump-untold",
     /// Native door: the position that a client has seen on another server is ignored.
     ForgetSeen = "forget-seen",
-    /// etcd door: an abandoned lock call removes its key with the rights of the server, even if it was refused.
+    /// etcd door: an abandoned lock call removes its key with the server's permissions, even if the call was denied.
     CleanUpAsServer = "clean-up-as-server",
     /// Consul door: prepared queries show their token to every reader.
     ShowQueryToken = "show-query-token",
-    /// Native door: a keep-alive renews the lease before the rights are checked.
+    /// Native door: a keep-alive renews the lease before permissions are checked.
     RenewBeforeRights = "renew-before-rights",
-    /// Kv: leases are listed for users without rights on their keys.
+    /// Kv: leases are listed for users without permission on the attached keys.
     ListAllLeases = "list-all-leases",
     /// Peer port: the shared secret is enough to change the members.
     ObeyRemovedMember = "obey-removed-member",
@@ -331,13 +331,13 @@ bugs! {
     UnboundedPatterns = "unbounded-patterns",
     /// HTTP/2: each new initial window size visits every stream.
     WindowPerStream = "window-per-stream",
-    /// Kv: each put of a transaction checks the rights on all keys of its lease.
+    /// Kv: each put of a transaction checks permissions on all keys of its lease.
     LeaseCheckPerPut = "lease-check-per-put",
-    /// Import: each member draws its own secret for the tokens.
+    /// Import: each member generates its own token secret.
     RandomImportSecret = "random-import-secret",
     /// Start: a node applies nothing until it has contact with a leader.
     ForgetDecided = "forget-decided",
-    /// Move: a linearizable read is answered from the copy while the old system leads.
+    /// Move: a linearizable read is served from the copy while the source leads.
     ReadTheCopy = "read-the-copy",
     /// Move: changes are applied although an earlier one is missing.
     FollowOverGap = "follow-over-gap",
@@ -345,15 +345,15 @@ bugs! {
     ExpireWhileFollowing = "expire-while-following",
     /// Move: lease timers are not restarted at the switch.
     LeadOnOldTimers = "lead-on-old-timers",
-    /// Move: the leases are not listed again behind the fence.
+    /// Move: the leases are not listed again after the source is fenced.
     SkipLastLeases = "skip-last-leases",
-    /// Move: the fence is lifted, and others are not kept out.
+    /// Move: the fence is lifted without sealing the source against other clients.
     LiftWithoutSeal = "lift-without-seal",
-    /// Move: leases are not renewed on the old system while this cluster leads.
+    /// Move: leases are not renewed on the source while this cluster leads.
     LetLeasesLapse = "let-leases-lapse",
-    /// Move: a compaction frees history that the old system has not received.
+    /// Move: a compaction frees history that the source has not received.
     FreeUnfed = "free-unfed",
-    /// Move: writes are not held while the old system takes over.
+    /// Move: writes are not paused while the source takes over again.
     WriteWhileReturning = "write-while-returning",
     /// Move: a relayed write is acknowledged before the copy has it.
     AckBeforeCopy = "ack-before-copy",
@@ -376,7 +376,7 @@ mod chosen {
         CHOSEN.set(bug);
     }
 
-    /// Whether this thread's code has this bug.
+    /// Whether `bug` is active on this thread.
     pub fn is(bug: Bug) -> bool {
         CHOSEN.get() == Some(bug)
     }
@@ -401,13 +401,13 @@ pub const ENABLED: bool = cfg!(feature = "planted");
 
 impl Bug {
     /// Whether `scripts/searches` finds this bug. `quorate-sim` finds all others.
-    pub fn is_of_searches(self) -> bool {
+    pub fn is_found_by_searches(self) -> bool {
         (Bug::CleanUpAsServer as usize..=Bug::RandomImportSecret as usize).contains(&(self as usize))
             || self as usize >= Bug::ReadTheCopy as usize
     }
 
     /// Whether only worlds with ZooKeeper sessions find this bug.
-    pub fn is_of_sessions(self) -> bool {
+    pub fn needs_zk_sessions(self) -> bool {
         matches!(
             self,
             Bug::WriteAfterMove
@@ -426,7 +426,7 @@ impl Bug {
     }
 
     /// Whether only worlds with etcd clients find this bug.
-    pub fn is_of_etcd(self) -> bool {
+    pub fn needs_etcd_clients(self) -> bool {
         matches!(
             self,
             Bug::RenewAtOnce
@@ -445,7 +445,7 @@ impl Bug {
     }
 
     /// Whether only worlds with Consul clients find this bug.
-    pub fn is_of_consul(self) -> bool {
+    pub fn needs_consul_clients(self) -> bool {
         matches!(
             self,
             Bug::ReadKeyHere
@@ -466,7 +466,7 @@ impl Bug {
         )
     }
 
-    pub fn is_of_realms(self) -> bool {
+    pub fn needs_realms(self) -> bool {
         matches!(
             self,
             Bug::ResultByWaiter
@@ -502,7 +502,6 @@ impl Bug {
         )
     }
 
-    /// The bug of this name.
     pub fn from_name(name: &str) -> Option<Bug> {
         Bug::ALL.iter().copied().find(|bug| bug.name() == name)
     }

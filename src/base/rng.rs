@@ -1,14 +1,14 @@
-//! Seeded random numbers: the only source of randomness outside `drive`. SplitMix64 seeds xoshiro256**.
+//! A seeded xoshiro256** generator, initialised with SplitMix64. It is the only source of randomness outside the runtime.
 
 #[derive(Clone, Debug)]
 pub struct Rng([u64; 4]);
 
 impl Rng {
     pub fn new(seed: u64) -> Rng {
-        let mut mix = seed;
+        let mut state = seed;
         Rng(std::array::from_fn(|_| {
-            mix = mix.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = mix;
+            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            let mut z = state;
             z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
             z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
             z ^ (z >> 31)
@@ -42,22 +42,21 @@ impl Rng {
 
     /// True with this probability.
     pub fn chance(&mut self, probability: f64) -> bool {
-        self.unit() < probability
+        self.next_f64() < probability
     }
 
     /// A number in `[0, 1)`.
-    pub fn unit(&mut self) -> f64 {
+    pub fn next_f64(&mut self) -> f64 {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// An independent generator, so that the number of draws by one user does not change the numbers of
-    /// another.
+    /// Returns an independent generator, so that one component's use of random numbers does not change another's sequence.
     pub fn fork(&mut self) -> Rng {
         Rng::new(self.next_u64())
     }
 
-    pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[self.below(from.len() as u64) as usize]
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len() as u64) as usize]
     }
 }
 
@@ -66,12 +65,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_draws() {
+    fn same_seed_gives_same_sequence() {
         let (mut a, mut b, mut c) = (Rng::new(7), Rng::new(7), Rng::new(8));
-        let draws = |r: &mut Rng| (0..100).map(|_| r.below(1000)).collect::<Vec<_>>();
-        let first = draws(&mut a);
-        assert_eq!(first, draws(&mut b));
-        assert_ne!(first, draws(&mut c));
+        let sample = |rng: &mut Rng| (0..100).map(|_| rng.below(1000)).collect::<Vec<_>>();
+        let first = sample(&mut a);
+        assert_eq!(first, sample(&mut b));
+        assert_ne!(first, sample(&mut c));
         assert!(first.iter().all(|&n| n < 1000));
     }
 }

@@ -1,18 +1,18 @@
-//! The unit in which the edge and apply stages count their work: the time it takes to write one byte of a response.
+//! Work accounting for the edge and apply stages. One unit is the time needed to write one byte of a response.
 //!
-//! A stage ends its turn when it has counted `TURN`. The cost search compares these counts with CPU time.
+//! A stage ends its turn when it has counted `TURN_BUDGET`. The cost search compares these counts with CPU time.
 
 /// The budget of one turn: about half a millisecond.
-pub const TURN: usize = 1 << 20;
+pub const TURN_BUDGET: usize = 1 << 20;
 
-/// One call of a session.
-pub const CALL: usize = 256;
+/// The cost of one call of a session.
+pub const CALL_COST: usize = 256;
 
-/// Applying one small command.
-pub const COMMAND: usize = 1 << 10;
+/// The cost of applying one small command.
+pub const COMMAND_COST: usize = 1 << 10;
 
 /// The number of records that queries can visit within one budget.
 pub const RECORDS_PER_TURN: usize = 5_000;
 
-/// Visiting one record for a query.
-pub const RECORD: usize = TURN / RECORDS_PER_TURN;
+/// The cost of visiting one record in a query.
+pub const RECORD_COST: usize = TURN_BUDGET / RECORDS_PER_TURN;

@@ -1,8 +1,8 @@
 //! Iterates over a bucket's keys, in order.
 
-use super::format::{BUCKET, Header, take_u64};
-use super::marks::Marks;
+use super::format::{BUCKET_BYTES, Header, take_u64};
 use super::page::{Element, Page};
+use super::page_set::PageSet;
 use super::{Database, Error, Source};
 
 /// An entry of a bucket.
@@ -10,65 +10,65 @@ use super::{Database, Error, Source};
 pub struct Entry<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
-    /// The value is a bucket: see `Cursor::enter`.
+    /// Whether the value is a nested bucket. See `Cursor::enter_bucket`.
     pub is_bucket: bool,
 }
 
-/// Holds one page for each level of the bucket's tree, and a bit for each page of the file.
+/// A cursor over one bucket. It holds one page for each level of the bucket's tree, and one bit for each page of the file.
 pub struct Cursor<'a, S> {
     database: &'a mut Database<S>,
     /// The bucket's name, for errors.
     bucket: String,
-    seen: Marks,
+    visited: PageSet,
     is_inline: bool,
     /// The pages from the bucket's root to the current leaf.
     path: Vec<Page>,
     /// The entry that was returned last, on the last page of `path`.
     current: Element,
-    /// The last key that was read. No lower one may follow, nor the same one if it was in a leaf.
-    last: Vec<u8>,
-    is_last_taken: bool,
+    /// The last key read, for checking the key order. The next key may be equal only if this key came from a branch page.
+    last_key: Vec<u8>,
+    is_last_key_in_leaf: bool,
 }
 
 impl<'a, S: Source> Cursor<'a, S> {
-    /// Opens the bucket with this value: it has the number of the root page or, if that is 0, the page itself. `page`:
-    /// the page that contains the value.
+    /// Opens the bucket that `value` describes. The value holds the id of the root page or, if that id is 0, an inline page.
+    /// `page` is the id of the page that contains the value.
     pub(super) fn new(
         database: &'a mut Database<S>,
         bucket: &[u8],
         value: &[u8],
         page: u64,
-        seen: Marks,
+        visited: PageSet,
     ) -> Result<Cursor<'a, S>, Error> {
         let mut cursor = Cursor {
             database,
             bucket: bucket.escape_ascii().to_string(),
-            seen,
+            visited,
             is_inline: false,
             path: Vec::new(),
             current: Element::default(),
-            last: Vec::new(),
-            is_last_taken: false,
+            last_key: Vec::new(),
+            is_last_key_in_leaf: false,
         };
-        let first = match (take_u64(&mut &*value), value.get(BUCKET..)) {
+        let root_page = match (take_u64(&mut &*value), value.get(BUCKET_BYTES..)) {
             (Some(0), Some(inline)) => {
                 cursor.is_inline = true;
-                Page::new(page, inline.to_vec()).map_err(|what| cursor.damaged(page, what))?
+                Page::new(page, inline.to_vec()).map_err(|reason| cursor.corruption(page, reason))?
             }
-            (Some(root), Some(_)) => cursor.load(page, root)?,
-            _ => return Err(cursor.damaged(page, "its value is too short for a bucket")),
+            (Some(root), Some(_)) => cursor.load_page(page, root)?,
+            _ => return Err(cursor.corruption(page, "its value is too short for a bucket")),
         };
-        if !first.is_leaf && first.is_empty() {
-            return Err(cursor.damaged(first.id, "it is a branch without elements"));
+        if !root_page.is_leaf && root_page.is_empty() {
+            return Err(cursor.corruption(root_page.id, "it is a branch without elements"));
         }
-        cursor.path.push(first);
+        cursor.path.push(root_page);
         Ok(cursor)
     }
 
-    /// Returns the next key, or `None` after the last one.
+    /// Returns the next entry, or `None` at the end of the bucket.
     #[allow(clippy::should_implement_trait)] // The returned entry borrows from the cursor.
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, Error> {
-        if !self.step()? {
+        if !self.advance()? {
             return Ok(None);
         }
         let Element { key, value, is_bucket, .. } = self.current.clone();
@@ -77,109 +77,111 @@ impl<'a, S: Source> Cursor<'a, S> {
     }
 
     /// Returns the next key and its value, decoded as a record.
-    pub fn record<'b, T>(
+    pub fn next_record<'b, T>(
         &'b mut self,
         decode: impl FnOnce(&'b [u8], &'b [u8]) -> Result<T, String>,
     ) -> Result<Option<T>, Error> {
-        if !self.step()? {
+        if !self.advance()? {
             return Ok(None);
         }
         let Some(page) = self.path.last() else { return Ok(None) };
         let Element { key, value, is_bucket, .. } = self.current.clone();
         let (key, value) = (&page.bytes[key], &page.bytes[value]);
-        let found = if is_bucket { Err("it holds a bucket".to_owned()) } else { decode(key, value) };
-        match found {
+        let result = if is_bucket { Err("it holds a bucket".to_owned()) } else { decode(key, value) };
+        match result {
             Ok(record) => Ok(Some(record)),
-            Err(what) => Err(self.damaged(page.id, format!("key {}: {what}", key.escape_ascii()))),
+            Err(reason) => Err(self.corruption(page.id, format!("key {}: {reason}", key.escape_ascii()))),
         }
     }
 
-    /// Continues with the bucket that `next` has just returned, instead of the rest of this one.
-    pub fn enter(self) -> Result<Cursor<'a, S>, Error> {
+    /// Descends into the nested bucket that `next` has just returned. Skips the rest of the current bucket.
+    pub fn enter_bucket(self) -> Result<Cursor<'a, S>, Error> {
         let Element { key, value, is_bucket, .. } = self.current.clone();
         match self.path.last() {
             Some(page) if is_bucket => {
-                Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.seen)
+                Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.visited)
             }
-            _ => Err(self.damaged(self.page(), format!("key {} holds no bucket", self.last.escape_ascii()))),
+            _ => Err(self
+                .corruption(self.page_id(), format!("key {} holds no bucket", self.last_key.escape_ascii()))),
         }
     }
 
-    /// The pages that were seen, for a walk over other buckets of the same file.
-    pub(super) fn into_seen(self) -> Marks {
-        self.seen
+    /// Returns the visited pages, so that a scan of another bucket can detect pages that are referenced twice.
+    pub(super) fn into_visited(self) -> PageSet {
+        self.visited
     }
 
     /// The page of the entry that was returned last.
-    pub(super) fn page(&self) -> u64 {
+    pub(super) fn page_id(&self) -> u64 {
         self.path.last().map_or(0, |page| page.id)
     }
 
-    fn step(&mut self) -> Result<bool, Error> {
+    fn advance(&mut self) -> Result<bool, Error> {
         while let Some(page) = self.path.last_mut() {
             let id = page.id;
-            let element = match page.step() {
+            let element = match page.next_element() {
                 Ok(Some(element)) => element,
                 Ok(None) => {
                     self.path.pop();
                     continue;
                 }
-                Err(what) => return Err(self.damaged(id, what)),
+                Err(reason) => return Err(self.corruption(id, reason)),
             };
             if self.is_inline && (element.is_bucket || !page.is_leaf) {
-                return Err(self.damaged(id, "an inline bucket holds something other than values"));
+                return Err(self.corruption(id, "an inline bucket holds something other than values"));
             }
-            // The keys of a branch's child lie between the child's own key and the next one.
+            // All keys of a child page must lie between its key in the branch and the branch's next key.
             let key = &page.bytes[element.key.clone()];
-            if key < &self.last[..] || self.is_last_taken && key == self.last {
-                let what = format!("key {} is out of order", key.escape_ascii());
-                return Err(self.damaged(id, what));
+            if key < &self.last_key[..] || self.is_last_key_in_leaf && key == self.last_key {
+                let reason = format!("key {} is out of order", key.escape_ascii());
+                return Err(self.corruption(id, reason));
             }
-            self.last.clear();
-            self.last.extend_from_slice(key);
-            self.is_last_taken = page.is_leaf;
+            self.last_key.clear();
+            self.last_key.extend_from_slice(key);
+            self.is_last_key_in_leaf = page.is_leaf;
             if page.is_leaf {
                 self.current = element;
                 return Ok(true);
             }
-            let child = self.load(id, element.child)?;
+            let child = self.load_page(id, element.child)?;
             if child.is_empty() {
-                return Err(self.damaged(child.id, "it has no elements"));
+                return Err(self.corruption(child.id, "it has no elements"));
             }
             self.path.push(child);
         }
         Ok(false)
     }
 
-    /// Reads the page `id`, which the page `from` refers to.
-    fn load(&mut self, from: u64, id: u64) -> Result<Page, Error> {
+    /// Reads and validates the page `id`, which the page `parent_id` refers to.
+    fn load_page(&mut self, parent_id: u64, id: u64) -> Result<Page, Error> {
         let meta = self.database.meta();
-        let (pages, size) = (meta.pages, u64::from(meta.page_size));
-        if id < 2 || id >= pages {
-            return Err(self.damaged(from, format!("it refers to page {id} of {pages}")));
+        let (page_count, page_size) = (meta.page_count, u64::from(meta.page_size));
+        if id < 2 || id >= page_count {
+            return Err(self.corruption(parent_id, format!("it refers to page {id} of {page_count}")));
         }
-        let mut bytes = vec![0; size as usize];
-        self.database.read(id * size, &mut bytes)?;
+        let mut bytes = vec![0; page_size as usize];
+        self.database.read(id * page_size, &mut bytes)?;
         let Some(header) = Header::decode(&bytes).filter(|header| header.id == id) else {
-            return Err(self.damaged(id, "its header has the wrong page number"));
+            return Err(self.corruption(id, "its header has the wrong page number"));
         };
         let overflow = u64::from(header.overflow);
-        if overflow >= pages - id {
+        if overflow >= page_count - id {
             return Err(
-                self.damaged(id, format!("its {overflow} overflow pages extend beyond the last page"))
+                self.corruption(id, format!("its {overflow} overflow pages extend beyond the last page"))
             );
         }
-        if let Some(twice) = (id..=id + overflow).find(|page| !self.seen.mark(*page)) {
-            return Err(self.damaged(from, format!("it refers to page {twice}, which is in use elsewhere")));
+        if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited.insert(*page)) {
+            return Err(self
+                .corruption(parent_id, format!("it refers to page {duplicate}, which is in use elsewhere")));
         }
         if overflow > 0 {
-            bytes.resize(((overflow + 1) * size) as usize, 0);
-            self.database.read((id + 1) * size, &mut bytes[size as usize..])?;
+            bytes.resize(((overflow + 1) * page_size) as usize, 0);
+            self.database.read((id + 1) * page_size, &mut bytes[page_size as usize..])?;
         }
-        Page::new(id, bytes).map_err(|what| self.damaged(id, what))
+        Page::new(id, bytes).map_err(|reason| self.corruption(id, reason))
     }
 
-    fn damaged(&self, page: u64, what: impl Into<String>) -> Error {
-        Error::Damaged { bucket: self.bucket.clone(), page, what: what.into() }
+    fn corruption(&self, page: u64, reason: impl Into<String>) -> Error {
+        Error::Corrupt { bucket: self.bucket.clone(), page, reason: reason.into() }
     }
 }

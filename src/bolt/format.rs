@@ -5,35 +5,35 @@
 //! leaf     flags u32 | position u32 | key length u32 | value length u32
 //! branch   position u32 | key length u32 | page id u64
 //! meta     magic u32 | version u32 | page size u32 | flags u32 | root bucket | freelist u64 | pages u64 | txid u64
-//!          | FNV-1a u64 of the bytes before
-//! bucket   root page id u64 | sequence u64; for root 0 its only page follows, within the value
+//!          | FNV-1a u64 of the preceding bytes
+//! bucket   root page id u64 | sequence u64; if the root is 0, an inline page follows
 //! ```
 //!
-//! A page is followed by `overflow` more pages that belong to it. A position counts from the start of its element.
+//! A page continues in `overflow` further pages. A position is an offset from the start of its element.
 
-/// Bytes of a page before its elements.
-pub const HEADER: usize = 16;
-/// Bytes of an element, of either kind.
-pub const ELEMENT: usize = 16;
-/// Bytes of a meta page after its header.
-pub const META: usize = 64;
-/// Bytes of a bucket's value, without an inline page.
-pub const BUCKET: usize = 16;
-/// Bytes of the SHA-256 at the end of a snapshot.
-pub const SUM: usize = 32;
+/// The size of a page header.
+pub const HEADER_BYTES: usize = 16;
+/// The size of a leaf or branch element.
+pub const ELEMENT_BYTES: usize = 16;
+/// The size of a meta page's contents, after the page header.
+pub const META_BYTES: usize = 64;
+/// The size of a bucket's value, excluding any inline page.
+pub const BUCKET_BYTES: usize = 16;
+/// The size of the SHA-256 at the end of a snapshot.
+pub const CHECKSUM_BYTES: usize = 32;
 
 pub const BRANCH_PAGE: u16 = 1;
 pub const LEAF_PAGE: u16 = 2;
 pub const META_PAGE: u16 = 4;
 pub const FREELIST_PAGE: u16 = 16;
 
-/// Flag of a leaf's element whose value is a bucket.
+/// The flag of a leaf element whose value is a bucket.
 pub const IS_BUCKET: u32 = 1;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
-/// Takes a number's bytes off the front.
+/// Takes `N` bytes off the front of `input`.
 fn take<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     let (head, rest) = input.split_first_chunk::<N>()?;
     *input = rest;
@@ -83,19 +83,19 @@ impl Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
     pub page_size: u32,
-    /// The root page of the list of buckets.
+    /// The root page of the root bucket, which lists all top-level buckets.
     pub root: u64,
     pub freelist: u64,
-    /// Pages that were ever in use. The file may be longer, but what follows them has no meaning.
-    pub pages: u64,
+    /// The high-water mark of allocated pages. Any pages of the file beyond it are unused.
+    pub page_count: u64,
     /// The transaction that wrote this page.
     pub txid: u64,
 }
 
 impl Meta {
-    /// Decodes the bytes after the page's header. `Err`: why they are no meta page.
-    pub fn decode(bytes: &[u8; META]) -> Result<Meta, &'static str> {
-        let (body, sum) = bytes.split_at(META - 8);
+    /// Decodes the bytes after the page header. The error explains why they are not a valid meta page.
+    pub fn decode(bytes: &[u8; META_BYTES]) -> Result<Meta, &'static str> {
+        let (body, checksum) = bytes.split_at(META_BYTES - 8);
         let mut rest = body;
         if take_u32(&mut rest) != Some(MAGIC) {
             return Err("bbolt's magic number is missing");
@@ -103,7 +103,7 @@ impl Meta {
         if take_u32(&mut rest) != Some(VERSION) {
             return Err("its format is not version 2, the only one that is known");
         }
-        if sum != fnv1a(body).to_le_bytes() {
+        if checksum != fnv1a(body).to_le_bytes() {
             return Err("its checksum is wrong");
         }
         let mut read = || {
@@ -111,13 +111,13 @@ impl Meta {
             take_u32(&mut rest)?;
             let root = take_u64(&mut rest)?;
             take_u64(&mut rest)?;
-            let (freelist, pages) = (take_u64(&mut rest)?, take_u64(&mut rest)?);
-            Some(Meta { page_size, root, freelist, pages, txid: take_u64(&mut rest)? })
+            let (freelist, page_count) = (take_u64(&mut rest)?, take_u64(&mut rest)?);
+            Some(Meta { page_size, root, freelist, page_count, txid: take_u64(&mut rest)? })
         };
         let meta = read().ok_or("it is too short")?;
-        // 1 KiB to 16 MiB, the sizes that bbolt tries.
-        let is_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
-        if is_size { Ok(meta) } else { Err("its page size is invalid") }
+        // Accept the page sizes that bbolt probes for: 1 KiB to 16 MiB.
+        let is_valid_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
+        if is_valid_size { Ok(meta) } else { Err("its page size is invalid") }
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -125,11 +125,11 @@ impl Meta {
         for number in [MAGIC, VERSION, self.page_size, 0] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        for number in [self.root, 0, self.freelist, self.pages, self.txid] {
+        for number in [self.root, 0, self.freelist, self.page_count, self.txid] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        let sum = fnv1a(&out[start..]);
-        out.extend_from_slice(&sum.to_le_bytes());
+        let checksum = fnv1a(&out[start..]);
+        out.extend_from_slice(&checksum.to_le_bytes());
     }
 }
 
@@ -144,25 +144,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_fnv() {
+    fn fnv1a_matches_known_values() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);
     }
 
     #[test]
     fn a_meta_page_round_trips() {
-        let meta = Meta { page_size: 4096, root: 7, freelist: 2, pages: 9, txid: 3 };
+        let meta = Meta { page_size: 4096, root: 7, freelist: 2, page_count: 9, txid: 3 };
         let mut bytes = Vec::new();
         meta.write(&mut bytes);
-        let mut bytes: [u8; META] = bytes.try_into().unwrap();
+        let mut bytes: [u8; META_BYTES] = bytes.try_into().unwrap();
         assert_eq!(Meta::decode(&bytes), Ok(meta));
-        for at in 0..META {
-            bytes[at] ^= 4;
-            assert!(Meta::decode(&bytes).is_err(), "byte {at} counts");
-            bytes[at] ^= 4;
+        for offset in 0..META_BYTES {
+            bytes[offset] ^= 4;
+            assert!(Meta::decode(&bytes).is_err(), "byte {offset} counts");
+            bytes[offset] ^= 4;
         }
-        let mut odd = Vec::new();
-        Meta { page_size: 5000, ..meta }.write(&mut odd);
-        assert_eq!(Meta::decode(&odd.try_into().unwrap()), Err("its page size is invalid"));
+        let mut bad_size = Vec::new();
+        Meta { page_size: 5000, ..meta }.write(&mut bad_size);
+        assert_eq!(Meta::decode(&bad_size.try_into().unwrap()), Err("its page size is invalid"));
     }
 }

@@ -1,71 +1,75 @@
-//! A page that is being read: one element after the other, each checked before its bytes are used.
+//! Reads the elements of a page in order, and validates each element before its bytes are used.
 
 use std::ops::Range;
 
-use super::format::{BRANCH_PAGE, ELEMENT, HEADER, Header, IS_BUCKET, LEAF_PAGE, take_u32, take_u64};
+use super::format::{
+    BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, take_u32, take_u64,
+};
 
 pub struct Page {
     pub id: u64,
     pub is_leaf: bool,
     pub bytes: Vec<u8>,
     count: usize,
-    /// The next element, and where its key begins.
-    next: usize,
-    at: usize,
+    /// The index of the next element.
+    next_index: usize,
+    /// The offset of the next element's key.
+    key_offset: usize,
 }
 
-/// Where an element's key and value lie within the page's bytes.
+/// The byte ranges of an element's key and value within its page.
 #[derive(Clone, Debug, Default)]
 pub struct Element {
     pub key: Range<usize>,
     /// Empty on a branch page.
     pub value: Range<usize>,
     pub is_bucket: bool,
-    /// On a branch page: the page with the keys from this one on.
+    /// The id of the child page, whose keys start at `key`. Only set on a branch page.
     pub child: u64,
 }
 
 impl Page {
-    /// `id`: names the page in errors. An inline page has no number of its own.
+    /// Validates the page header. `id` identifies the page in errors. An inline page uses the id of the page that contains it.
     pub fn new(id: u64, bytes: Vec<u8>) -> Result<Page, String> {
         let header = Header::decode(&bytes).ok_or("it is shorter than its header")?;
         if header.kind != BRANCH_PAGE && header.kind != LEAF_PAGE {
             return Err(format!("it is of kind {:#x}, where a branch or a leaf should be", header.kind));
         }
         let count = usize::from(header.count);
-        let at = HEADER + ELEMENT * count;
-        if at > bytes.len() {
+        let key_offset = HEADER_BYTES + ELEMENT_BYTES * count;
+        if key_offset > bytes.len() {
             return Err(format!("its {count} elements take more than its {} bytes", bytes.len()));
         }
-        Ok(Page { id, is_leaf: header.kind == LEAF_PAGE, bytes, count, next: 0, at })
+        Ok(Page { id, is_leaf: header.kind == LEAF_PAGE, bytes, count, next_index: 0, key_offset })
     }
 
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Returns the next element. Keys and values must follow the elements without gaps, as bbolt writes them: so a
-    /// damaged length or count is found, and no byte is read twice.
-    pub fn step(&mut self) -> Result<Option<Element>, String> {
-        if self.next == self.count {
+    /// Returns the next element. Keys and values must follow the elements without gaps, as bbolt writes them. This rule detects a
+    /// corrupt length or count, and ensures that no byte is read twice.
+    pub fn next_element(&mut self) -> Result<Option<Element>, String> {
+        if self.next_index == self.count {
             return Ok(None);
         }
-        let start = HEADER + ELEMENT * self.next;
-        let element = self.element(start).ok_or_else(|| format!("element {} is malformed", self.next))?;
-        (self.next, self.at) = (self.next + 1, element.value.end);
+        let start = HEADER_BYTES + ELEMENT_BYTES * self.next_index;
+        let element =
+            self.decode_element(start).ok_or_else(|| format!("element {} is malformed", self.next_index))?;
+        (self.next_index, self.key_offset) = (self.next_index + 1, element.value.end);
         Ok(Some(element))
     }
 
-    fn element(&self, start: usize) -> Option<Element> {
-        let mut head = self.bytes.get(start..start + ELEMENT)?;
-        let flags = if self.is_leaf { take_u32(&mut head)? } else { 0 };
-        let position = take_u32(&mut head)? as usize;
-        let key_len = take_u32(&mut head)? as usize;
+    fn decode_element(&self, start: usize) -> Option<Element> {
+        let mut header = self.bytes.get(start..start + ELEMENT_BYTES)?;
+        let flags = if self.is_leaf { take_u32(&mut header)? } else { 0 };
+        let position = take_u32(&mut header)? as usize;
+        let key_len = take_u32(&mut header)? as usize;
         let (value_len, child) =
-            if self.is_leaf { (take_u32(&mut head)? as usize, 0) } else { (0, take_u64(&mut head)?) };
-        let key = self.at..self.at.checked_add(key_len)?;
+            if self.is_leaf { (take_u32(&mut header)? as usize, 0) } else { (0, take_u64(&mut header)?) };
+        let key = self.key_offset..self.key_offset.checked_add(key_len)?;
         let value = key.end..key.end.checked_add(value_len)?;
-        let is_sound = start + position == self.at && key_len > 0 && value.end <= self.bytes.len();
-        is_sound.then_some(Element { key, value, is_bucket: flags & IS_BUCKET != 0, child })
+        let is_valid = start + position == self.key_offset && key_len > 0 && value.end <= self.bytes.len();
+        is_valid.then_some(Element { key, value, is_bucket: flags & IS_BUCKET != 0, child })
     }
 }

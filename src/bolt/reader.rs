@@ -1,87 +1,88 @@
-//! A file as a whole: its meta pages, its checksum, its buckets.
+//! Opens a database file, verifies its checksum and looks up its buckets.
 
 use std::collections::VecDeque;
 
 use ring::digest;
 
-use super::format::{BUCKET, HEADER, META, Meta, SUM};
-use super::marks::Marks;
+use super::format::{BUCKET_BYTES, CHECKSUM_BYTES, HEADER_BYTES, META_BYTES, Meta};
+use super::page_set::PageSet;
 use super::{Cursor, Error, Source};
 
-/// Bytes that are hashed at a time.
-const CHUNK: usize = 1 << 16;
+/// The read size for checksum verification.
+const CHUNK_BYTES: usize = 1 << 16;
 
-/// An opened file. Buckets may be walked in any order, and more than once.
+/// An open database file. Its buckets may be scanned in any order, and more than once.
 pub struct Database<S> {
     source: S,
     meta: Meta,
-    has_sum: bool,
+    has_checksum: bool,
 }
 
 impl<S: Source> Database<S> {
-    /// Reads only the meta pages.
+    /// Opens a database. Reads only the meta pages.
     pub fn open(mut source: S) -> Result<Database<S>, Error> {
-        // The same test as in etcd: pages are multiples of 512 bytes.
-        let has_sum = source.length() % 512 == SUM as u64;
-        let length = source.length() - if has_sum { SUM as u64 } else { 0 };
+        // Detect a trailing checksum as etcd does. The size of the pages is always a multiple of 512 bytes.
+        let has_checksum = source.length() % 512 == CHECKSUM_BYTES as u64;
+        let length = source.length() - if has_checksum { CHECKSUM_BYTES as u64 } else { 0 };
         let meta = newest_meta(&mut source, length)?;
-        match meta.pages.checked_mul(u64::from(meta.page_size)) {
-            Some(wanted) if wanted <= length => Ok(Database { source, meta, has_sum }),
-            wanted => Err(Error::Cut { length, wanted: wanted.unwrap_or(u64::MAX) }),
+        match meta.page_count.checked_mul(u64::from(meta.page_size)) {
+            Some(expected) if expected <= length => Ok(Database { source, meta, has_checksum }),
+            expected => Err(Error::Truncated { length, expected: expected.unwrap_or(u64::MAX) }),
         }
     }
 
-    /// Compares the SHA-256 at the end with all before it. False: the file has none, like a server's own file.
-    pub fn check_sum(&mut self) -> Result<bool, Error> {
-        if !self.has_sum {
+    /// Verifies the SHA-256 at the end of a snapshot. Returns false if the file has no checksum, as is the case for a server's
+    /// data file.
+    pub fn verify_checksum(&mut self) -> Result<bool, Error> {
+        if !self.has_checksum {
             return Ok(false);
         }
-        let end = self.source.length() - SUM as u64;
-        let mut sum = digest::Context::new(&digest::SHA256);
-        let mut chunk = vec![0; CHUNK];
-        for start in (0..end).step_by(CHUNK) {
-            let length = (end - start).min(CHUNK as u64) as usize;
+        let end = self.source.length() - CHECKSUM_BYTES as u64;
+        let mut hasher = digest::Context::new(&digest::SHA256);
+        let mut chunk = vec![0; CHUNK_BYTES];
+        for start in (0..end).step_by(CHUNK_BYTES) {
+            let length = (end - start).min(CHUNK_BYTES as u64) as usize;
             self.read(start, &mut chunk[..length])?;
-            sum.update(&chunk[..length]);
+            hasher.update(&chunk[..length]);
         }
-        let mut told = [0; SUM];
-        self.read(end, &mut told)?;
-        if sum.finish().as_ref() == told { Ok(true) } else { Err(Error::Sum) }
+        let mut stored = [0; CHECKSUM_BYTES];
+        self.read(end, &mut stored)?;
+        if hasher.finish().as_ref() == stored { Ok(true) } else { Err(Error::ChecksumMismatch) }
     }
 
-    /// Reads all buckets, including nested ones. Finds any damage that would fail a later walk, and pages that belong to two
-    /// buckets. Returns the number of keys.
-    pub fn check(&mut self) -> Result<u64, Error> {
-        let mut keys = 0;
-        let mut seen = Marks::new(self.meta.pages);
-        let mut left = VecDeque::from([(ROOT.to_vec(), self.root_value().to_vec(), 0)]);
-        while let Some((name, value, page)) = left.pop_front() {
-            let mut cursor = Cursor::new(self, &name, &value, page, seen)?;
+    /// Scans all buckets, including nested ones. Detects any corruption that would fail a later scan, and pages that belong to
+    /// two buckets. Returns the number of keys.
+    pub fn validate(&mut self) -> Result<u64, Error> {
+        let mut key_count = 0;
+        let mut visited = PageSet::new(self.meta.page_count);
+        let mut pending = VecDeque::from([(ROOT_NAME.to_vec(), self.root_value().to_vec(), 0)]);
+        while let Some((name, value, page)) = pending.pop_front() {
+            let mut cursor = Cursor::new(self, &name, &value, page, visited)?;
             while let Some(entry) = cursor.next()? {
                 if entry.is_bucket {
                     let (name, value) = (entry.key.to_vec(), entry.value.to_vec());
-                    left.push_back((name, value, cursor.page()));
+                    pending.push_back((name, value, cursor.page_id()));
                 } else {
-                    keys += 1;
+                    key_count += 1;
                 }
             }
-            seen = cursor.into_seen();
+            visited = cursor.into_visited();
         }
-        Ok(keys)
+        Ok(key_count)
     }
 
-    /// Iterates over the names of the buckets.
+    /// Returns a cursor over the root bucket, which lists the top-level buckets.
     pub fn root(&mut self) -> Result<Cursor<'_, S>, Error> {
-        let (value, seen) = (self.root_value(), Marks::new(self.meta.pages));
-        Cursor::new(self, ROOT, &value, 0, seen)
+        let (value, visited) = (self.root_value(), PageSet::new(self.meta.page_count));
+        Cursor::new(self, ROOT_NAME, &value, 0, visited)
     }
 
-    /// Iterates over the bucket of this name. `None`: there is none.
+    /// Returns a cursor over the bucket `name`, or `None` if it does not exist.
     pub fn bucket(&mut self, name: &str) -> Result<Option<Cursor<'_, S>>, Error> {
         let mut root = self.root()?;
         while let Some(entry) = root.next()? {
             if entry.key == name.as_bytes() {
-                return root.enter().map(Some);
+                return root.enter_bucket().map(Some);
             }
         }
         Ok(None)
@@ -91,38 +92,38 @@ impl<S: Source> Database<S> {
         self.meta
     }
 
-    pub(super) fn read(&mut self, offset: u64, into: &mut [u8]) -> Result<(), Error> {
-        let length = into.len();
-        self.source.read(offset, into).map_err(|why| Error::Read { offset, length, why })
+    pub(super) fn read(&mut self, offset: u64, buf: &mut [u8]) -> Result<(), Error> {
+        let length = buf.len();
+        self.source.read(offset, buf).map_err(|error| Error::Read { offset, length, error })
     }
 
-    fn root_value(&self) -> [u8; BUCKET] {
-        let mut value = [0; BUCKET];
+    fn root_value(&self) -> [u8; BUCKET_BYTES] {
+        let mut value = [0; BUCKET_BYTES];
         value[..8].copy_from_slice(&self.meta.root.to_le_bytes());
         value
     }
 }
 
-/// The name of the list of buckets in errors.
-const ROOT: &[u8] = b"(root)";
+/// The name of the root bucket in error messages.
+const ROOT_NAME: &[u8] = b"(root)";
 
-/// Returns the newest valid meta page. `length`: of the file's pages.
+/// Returns the newest valid meta page. `length` is the file size without the checksum.
 fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
-    let mut read = |page: u64| {
-        let (offset, mut bytes) = (page + HEADER as u64, [0; META]);
-        if offset + META as u64 > length {
+    let mut read = |page_offset: u64| {
+        let (offset, mut bytes) = (page_offset + HEADER_BYTES as u64, [0; META_BYTES]);
+        if offset + META_BYTES as u64 > length {
             return Ok(Err("the file ends before its first pages do"));
         }
         match source.read(offset, &mut bytes) {
             Ok(()) => Ok(Meta::decode(&bytes)),
-            Err(why) => Err(Error::Read { offset, length: META, why }),
+            Err(error) => Err(Error::Read { offset, length: META_BYTES, error }),
         }
     };
     let first = read(0)?;
     let mut second = Err("");
     match first {
         Ok(meta) => second = read(u64::from(meta.page_size))?,
-        // Only the first meta page tells the page size, and thus the place of the second, so all sizes are tried.
+        // The offset of the second meta page is the page size, which is unknown without the first meta page. Try all sizes.
         Err(_) => {
             for size in (10..=24).map(|bits| 1 << bits) {
                 second = read(size)?.and_then(|meta| {
@@ -141,6 +142,8 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
     match (first, second) {
         (Ok(first), Ok(second)) => Ok(if first.txid > second.txid { first } else { second }),
         (Ok(meta), Err(_)) | (Err(_), Ok(meta)) => Ok(meta),
-        (Err(why), Err(_)) => Err(Error::Foreign(format!("neither of two meta pages is valid ({why})"))),
+        (Err(error), Err(_)) => {
+            Err(Error::NotEtcdFile(format!("neither of two meta pages is valid ({error})")))
+        }
     }
 }

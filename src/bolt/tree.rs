@@ -3,75 +3,76 @@
 
 use ring::digest;
 
-use super::format::{BRANCH_PAGE, ELEMENT, HEADER, Header, LEAF_PAGE};
+use super::format::{BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF_PAGE};
 
-/// The size of the pages that are written, which is etcd's own on most machines. On others etcd reads the size from the
-/// file.
-pub const PAGE: usize = 4096;
+/// The page size of written files, which is etcd's default on most machines. etcd reads the page size from the file, so other
+/// machines accept it too.
+pub const PAGE_BYTES: usize = 4096;
 
-/// Numbers pages in the order in which they are written. A plan only numbers them.
-pub struct Pager {
+/// Assigns consecutive page ids and writes the pages. In the planning pass it only assigns ids.
+pub struct PageWriter {
     /// The id of the next page.
-    pub next: u64,
-    /// Finished pages, which the caller takes away.
+    pub next_id: u64,
+    /// Finished pages, which the caller drains.
     pub out: Vec<u8>,
-    /// The checksum of all written bytes. `None` for a plan, which writes nothing.
-    sum: Option<digest::Context>,
+    /// The checksum of all written bytes. `None` in the planning pass, which writes nothing.
+    hasher: Option<digest::Context>,
 }
 
-impl Pager {
-    pub fn new(is_plan: bool) -> Pager {
-        let sum = (!is_plan).then(|| digest::Context::new(&digest::SHA256));
-        Pager { next: 0, out: Vec::new(), sum }
+impl PageWriter {
+    pub fn new(is_planning: bool) -> PageWriter {
+        let hasher = (!is_planning).then(|| digest::Context::new(&digest::SHA256));
+        PageWriter { next_id: 0, out: Vec::new(), hasher }
     }
 
-    /// Adds a page with its overflow pages: `length` bytes, which `fill` appends. Returns its number.
-    pub fn page(&mut self, length: usize, fill: impl FnOnce(u64, u32, &mut Vec<u8>)) -> u64 {
-        let (id, pages) = (self.next, length.div_ceil(PAGE));
-        self.next += pages as u64;
-        if let Some(sum) = &mut self.sum {
+    /// Adds a page of `length` bytes, with overflow pages if needed, and returns its id. `fill` receives the id and the overflow
+    /// count, and appends the bytes.
+    pub fn add_page(&mut self, length: usize, fill: impl FnOnce(u64, u32, &mut Vec<u8>)) -> u64 {
+        let (id, pages) = (self.next_id, length.div_ceil(PAGE_BYTES));
+        self.next_id += pages as u64;
+        if let Some(hasher) = &mut self.hasher {
             let start = self.out.len();
             fill(id, pages as u32 - 1, &mut self.out);
             assert_eq!(self.out.len(), start + length, "page {id} is as long as was planned");
-            self.out.resize(start + pages * PAGE, 0);
-            sum.update(&self.out[start..]);
+            self.out.resize(start + pages * PAGE_BYTES, 0);
+            hasher.update(&self.out[start..]);
         }
         id
     }
 
-    /// Returns the pages that are left, and the SHA-256 of all; `None` for a plan.
+    /// Returns the remaining output and the SHA-256 of all pages. The planning pass has no checksum.
     pub fn finish(self) -> (Vec<u8>, Option<digest::Digest>) {
-        (self.out, self.sum.map(digest::Context::finish))
+        (self.out, self.hasher.map(digest::Context::finish))
     }
 }
 
 struct Element {
-    /// Only in leaves.
+    /// The element's flags. Only used in leaf pages.
     flags: u32,
     key_len: usize,
     value_len: usize,
-    /// Only in branches.
+    /// The id of the child page. Only used in branch pages.
     child: u64,
 }
 
 /// A page that is still being filled.
 #[derive(Default)]
-struct Open {
+struct PageBuilder {
     elements: Vec<Element>,
-    /// Keys and values. A plan has no values.
+    /// The keys and values. The planning pass stores only the keys.
     bytes: Vec<u8>,
-    /// The length that the page would have now.
+    /// The current encoded size of the page.
     length: usize,
     /// The number of elements that fit into a page; 0 until the page is full.
-    fitted: usize,
+    fitting_count: usize,
 }
 
-impl Open {
+impl PageBuilder {
     fn add(&mut self, element: Element, key: &[u8], value: &[u8]) {
-        let length = self.length.max(HEADER) + ELEMENT + key.len() + element.value_len;
+        let length = self.length.max(HEADER_BYTES) + ELEMENT_BYTES + key.len() + element.value_len;
         // bbolt requires at least two children in a branch.
-        if length > PAGE && self.fitted == 0 && self.elements.len() >= 2 {
-            self.fitted = self.elements.len();
+        if length > PAGE_BYTES && self.fitting_count == 0 && self.elements.len() >= 2 {
+            self.fitting_count = self.elements.len();
         }
         self.length = length;
         self.elements.push(element);
@@ -84,13 +85,13 @@ impl Open {
     }
 
     /// Writes the first `count` elements as a page.
-    fn write(&mut self, kind: u16, count: usize, pager: &mut Pager) -> u64 {
+    fn write(&mut self, kind: u16, count: usize, pager: &mut PageWriter) -> u64 {
         let elements = &self.elements[..count];
-        let content: usize = elements.iter().map(|element| element.key_len + element.value_len).sum();
-        let length = HEADER + ELEMENT * count + content;
-        let id = pager.page(length, |id, overflow, out| {
+        let content_len: usize = elements.iter().map(|element| element.key_len + element.value_len).sum();
+        let length = HEADER_BYTES + ELEMENT_BYTES * count + content_len;
+        let id = pager.add_page(length, |id, overflow, out| {
             Header { id, kind, count: count as u16, overflow }.write(out);
-            let mut position = ELEMENT * count;
+            let mut position = ELEMENT_BYTES * count;
             for element in elements {
                 let lengths = [position as u32, element.key_len as u32];
                 if kind == LEAF_PAGE {
@@ -101,76 +102,79 @@ impl Open {
                     lengths.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
                     out.extend_from_slice(&element.child.to_le_bytes());
                 }
-                position = position + element.key_len + element.value_len - ELEMENT;
+                position = position + element.key_len + element.value_len - ELEMENT_BYTES;
             }
-            out.extend_from_slice(&self.bytes[..content]);
+            out.extend_from_slice(&self.bytes[..content_len]);
         });
-        self.length -= length - HEADER;
-        self.fitted = 0;
+        self.length -= length - HEADER_BYTES;
+        self.fitting_count = 0;
         self.elements.drain(..count);
-        // A plan's leaf has no values in `bytes`, but they count in `content`. Leaves are always written completely.
-        let gone = if self.elements.is_empty() { self.bytes.len() } else { content };
-        self.bytes.drain(..gone);
+        // In the planning pass, `content_len` includes a leaf's values but `bytes` does not. A leaf is always written whole, so
+        // drain all its bytes.
+        let consumed = if self.elements.is_empty() { self.bytes.len() } else { content_len };
+        self.bytes.drain(..consumed);
         id
     }
 }
 
 #[derive(Default)]
-pub struct Tree {
-    /// The leaf, then the branches above it.
-    levels: Vec<Open>,
-    last: Vec<u8>,
+pub struct TreeBuilder {
+    /// The open page of each level, starting with the leaf.
+    levels: Vec<PageBuilder>,
+    last_key: Vec<u8>,
 }
 
-impl Tree {
-    /// Keys must ascend. `value`: empty in a plan, which needs only its length.
-    pub fn put(&mut self, flags: u32, key: &[u8], value: &[u8], value_len: usize, pager: &mut Pager) {
-        assert!(key > &self.last[..], "keys ascend, and none is empty");
+impl TreeBuilder {
+    /// Adds an entry. Keys must be in ascending order. The planning pass supplies only `value_len`, with an empty `value`.
+    pub fn put(&mut self, flags: u32, key: &[u8], value: &[u8], value_len: usize, pager: &mut PageWriter) {
+        assert!(key > &self.last_key[..], "keys ascend, and none is empty");
         assert!(value_len <= i32::MAX as usize, "bbolt has no longer values");
-        self.last.clear();
-        self.last.extend_from_slice(key);
-        let more = ELEMENT + key.len() + value_len;
+        self.last_key.clear();
+        self.last_key.extend_from_slice(key);
+        let added_bytes = ELEMENT_BYTES + key.len() + value_len;
         match self.levels.first() {
-            None => self.levels.push(Open::default()),
-            Some(leaf) if leaf.length + more > PAGE => self.close(0, leaf.elements.len(), pager),
+            None => self.levels.push(PageBuilder::default()),
+            Some(leaf) if leaf.length + added_bytes > PAGE_BYTES => {
+                self.flush_page(0, leaf.elements.len(), pager)
+            }
             Some(_) => {}
         }
         self.levels[0].add(Element { flags, key_len: key.len(), value_len, child: 0 }, key, value);
     }
 
-    /// Writes the pages that are still open. Returns the number of the root page, or `None` if there was no key.
-    pub fn finish(mut self, pager: &mut Pager) -> Option<u64> {
+    /// Writes the pages that are still open. Returns the id of the root page, or `None` if the tree is empty.
+    pub fn finish(mut self, pager: &mut PageWriter) -> Option<u64> {
         for level in 0.. {
-            let open = self.levels.get(level)?;
-            // There are more elements than fit: the last two get a page of their own.
-            if open.fitted > 0 && level > 0 && open.elements.len() >= 4 {
-                self.close(level, open.elements.len() - 2, pager);
+            let builder = self.levels.get(level)?;
+            // The branch is overfull, so split off its last two elements into a separate page.
+            if builder.fitting_count > 0 && level > 0 && builder.elements.len() >= 4 {
+                self.flush_page(level, builder.elements.len() - 2, pager);
             }
             let count = self.levels[level].elements.len();
             if level + 1 == self.levels.len() {
-                return Some(self.levels[level].write(kind(level), count, pager));
+                return Some(self.levels[level].write(page_kind(level), count, pager));
             }
-            self.close(level, count, pager);
+            self.flush_page(level, count, pager);
         }
         None
     }
 
     /// Writes the first `count` elements of a level, and adds the page to the level above.
-    fn close(&mut self, level: usize, count: usize, pager: &mut Pager) {
+    fn flush_page(&mut self, level: usize, count: usize, pager: &mut PageWriter) {
         let key = self.levels[level].first_key().to_vec();
-        let child = self.levels[level].write(kind(level), count, pager);
+        let child = self.levels[level].write(page_kind(level), count, pager);
         if level + 1 == self.levels.len() {
-            self.levels.push(Open::default());
+            self.levels.push(PageBuilder::default());
         }
         let parent = &mut self.levels[level + 1];
         parent.add(Element { flags: 0, key_len: key.len(), value_len: 0, child }, &key, &[]);
         // Two elements are held back, so that the last page of a level never has fewer.
-        if parent.fitted > 0 && parent.elements.len() == parent.fitted + 2 {
-            self.close(level + 1, self.levels[level + 1].fitted, pager);
+        if parent.fitting_count > 0 && parent.elements.len() == parent.fitting_count + 2 {
+            self.flush_page(level + 1, self.levels[level + 1].fitting_count, pager);
         }
     }
 }
 
-fn kind(level: usize) -> u16 {
+fn page_kind(level: usize) -> u16 {
     if level == 0 { LEAF_PAGE } else { BRANCH_PAGE }
 }

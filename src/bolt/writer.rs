@@ -1,50 +1,53 @@
-//! Writes a file from front to back. Its first pages refer to the last ones, so all keys are given twice: first to a
-//! `Plan`, with only the length of their values, then to a `Writer`.
+//! Writes a database file sequentially. The meta pages at the start refer to the root at the end, so the caller makes two passes
+//! over the keys. The first pass gives the keys and value lengths to a `LayoutPlanner`, and the second gives the data to a
+//! `Writer`.
 //!
 //! ```text
 //! pages 0 and 1    meta
-//! page 2           an empty list of free pages
-//! then             each bucket's pages; the list of buckets; the SHA-256 of all this
+//! page 2           an empty freelist
+//! then             each bucket's pages; the root bucket; the SHA-256 of all preceding bytes
 //! ```
 
-use super::format::{FREELIST_PAGE, HEADER, Header, IS_BUCKET, LEAF_PAGE, META, META_PAGE, Meta, SUM};
-use super::tree::{PAGE, Pager, Tree};
+use super::format::{
+    CHECKSUM_BYTES, FREELIST_PAGE, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, META_BYTES, META_PAGE, Meta,
+};
+use super::tree::{PAGE_BYTES, PageWriter, TreeBuilder};
 
-/// Pages 0 and 1 are the two meta pages.
-const FREELIST: u64 = 2;
+/// The id of the freelist page, which follows the two meta pages.
+const FREELIST_ID: u64 = 2;
 
-/// The result of a plan, which a writer needs to begin.
+/// The result of the planning pass, which a `Writer` needs for the meta pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     root: u64,
-    pages: u64,
+    page_count: u64,
 }
 
 impl Layout {
-    /// Bytes of the whole file, its checksum included.
+    /// The size of the whole file in bytes, including the checksum.
     pub fn length(&self) -> u64 {
-        self.pages * PAGE as u64 + SUM as u64
+        self.page_count * PAGE_BYTES as u64 + CHECKSUM_BYTES as u64
     }
 }
 
-/// Takes the keys that will be written, and finds out which pages they need.
-pub struct Plan(Buckets);
+/// Computes the layout of a file from its keys and value lengths, without writing anything.
+pub struct LayoutPlanner(BucketWriter);
 
-impl Default for Plan {
-    fn default() -> Plan {
-        let mut buckets = Buckets::new(true);
-        buckets.begin(Layout { root: 0, pages: 0 });
-        Plan(buckets)
+impl Default for LayoutPlanner {
+    fn default() -> LayoutPlanner {
+        let mut buckets = BucketWriter::new(true);
+        buckets.write_meta_pages(Layout { root: 0, page_count: 0 });
+        LayoutPlanner(buckets)
     }
 }
 
-impl Plan {
-    /// The keys that follow belong to this bucket.
-    pub fn bucket(&mut self, name: &str) {
-        self.0.bucket(name);
+impl LayoutPlanner {
+    /// Begins a bucket. Subsequent keys belong to it.
+    pub fn begin_bucket(&mut self, name: &str) {
+        self.0.begin_bucket(name);
     }
 
-    /// The keys of a bucket must ascend.
+    /// Adds a key to the current bucket. Keys must be in ascending order.
     pub fn put(&mut self, key: &[u8], value_len: usize) {
         self.0.tree.put(0, key, &[], value_len, &mut self.0.pager);
     }
@@ -54,93 +57,98 @@ impl Plan {
     }
 }
 
-/// The second walk had other keys than the first: the file that was written is invalid.
+/// The written data did not match the planned layout, so the file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the state changed while its snapshot was written: {planned:?} was planned, {written:?} was written")]
-pub struct Changed {
+pub struct LayoutMismatch {
     planned: Layout,
     written: Layout,
 }
 
-/// Writes a file in pieces of a few pages, which gather in `out`.
+/// Writes a file incrementally. Finished pages accumulate in [`Writer::output`].
 pub struct Writer {
     layout: Layout,
-    buckets: Buckets,
+    buckets: BucketWriter,
 }
 
 impl Writer {
     pub fn new(layout: Layout) -> Writer {
-        let mut buckets = Buckets::new(false);
-        buckets.begin(layout);
+        let mut buckets = BucketWriter::new(false);
+        buckets.write_meta_pages(layout);
         Writer { layout, buckets }
     }
 
-    /// The finished pages. The caller may take them away at any time.
-    pub fn out(&mut self) -> &mut Vec<u8> {
+    /// The finished pages. The caller may drain them at any time.
+    pub fn output(&mut self) -> &mut Vec<u8> {
         &mut self.buckets.pager.out
     }
 
-    /// Begins a bucket. The calls must be the same as for the plan, in the same order.
-    pub fn bucket(&mut self, name: &str) {
-        self.buckets.bucket(name);
+    /// Begins a bucket. The buckets and keys must be those of the planning pass, in the same order.
+    pub fn begin_bucket(&mut self, name: &str) {
+        self.buckets.begin_bucket(name);
     }
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         self.buckets.tree.put(0, key, value, value.len(), &mut self.buckets.pager);
     }
 
-    /// Returns what is left of the file. `Err`: what was written so far is useless.
-    pub fn finish(mut self) -> Result<Vec<u8>, Changed> {
+    /// Returns the remaining bytes of the file. After an error, the caller must discard all output.
+    pub fn finish(mut self) -> Result<Vec<u8>, LayoutMismatch> {
         let (planned, written) = (self.layout, self.buckets.finish());
         if planned != written {
-            return Err(Changed { planned, written });
+            return Err(LayoutMismatch { planned, written });
         }
-        let (mut out, sum) = self.buckets.pager.finish();
-        out.extend_from_slice(sum.as_ref().map_or(&[], AsRef::as_ref));
+        let (mut out, checksum) = self.buckets.pager.finish();
+        out.extend_from_slice(checksum.as_ref().map_or(&[], AsRef::as_ref));
         Ok(out)
     }
 }
 
 /// The finished buckets, and the one that is being written.
-struct Buckets {
-    pager: Pager,
-    /// The entries of the list of buckets: names and values.
+struct BucketWriter {
+    pager: PageWriter,
+    /// The entries of the root bucket: the name and value of each finished bucket.
     finished: Vec<(String, Vec<u8>)>,
     name: Option<String>,
-    tree: Tree,
+    tree: TreeBuilder,
 }
 
-impl Buckets {
-    fn new(is_plan: bool) -> Buckets {
-        Buckets { pager: Pager::new(is_plan), finished: Vec::new(), name: None, tree: Tree::default() }
+impl BucketWriter {
+    fn new(is_planning: bool) -> BucketWriter {
+        BucketWriter {
+            pager: PageWriter::new(is_planning),
+            finished: Vec::new(),
+            name: None,
+            tree: TreeBuilder::default(),
+        }
     }
 
-    /// Writes the pages before the buckets.
-    fn begin(&mut self, layout: Layout) {
+    /// Writes the two meta pages and the empty freelist.
+    fn write_meta_pages(&mut self, layout: Layout) {
         for txid in [2, 1] {
             let meta = Meta {
-                page_size: PAGE as u32,
+                page_size: PAGE_BYTES as u32,
                 root: layout.root,
-                freelist: FREELIST,
-                pages: layout.pages,
+                freelist: FREELIST_ID,
+                page_count: layout.page_count,
                 txid,
             };
-            self.pager.page(HEADER + META, |id, overflow, out| {
+            self.pager.add_page(HEADER_BYTES + META_BYTES, |id, overflow, out| {
                 Header { id, kind: META_PAGE, count: 0, overflow }.write(out);
                 meta.write(out);
             });
         }
-        self.pager.page(HEADER, |id, overflow, out| {
+        self.pager.add_page(HEADER_BYTES, |id, overflow, out| {
             Header { id, kind: FREELIST_PAGE, count: 0, overflow }.write(out);
         });
     }
 
-    fn bucket(&mut self, name: &str) {
-        self.close();
+    fn begin_bucket(&mut self, name: &str) {
+        self.finish_bucket();
         self.name = Some(name.to_owned());
     }
 
-    fn close(&mut self) {
+    fn finish_bucket(&mut self) {
         let tree = std::mem::take(&mut self.tree);
         let root = tree.finish(&mut self.pager);
         let Some(name) = self.name.take() else {
@@ -149,20 +157,20 @@ impl Buckets {
         let mut value = root.unwrap_or(0).to_le_bytes().to_vec();
         value.extend_from_slice(&[0; 8]);
         if root.is_none() {
-            // The page of an empty bucket lies in its value.
+            // An empty bucket stores its page inline, in its value.
             Header { id: 0, kind: LEAF_PAGE, count: 0, overflow: 0 }.write(&mut value);
         }
         self.finished.push((name, value));
     }
 
     fn finish(&mut self) -> Layout {
-        self.close();
+        self.finish_bucket();
         self.finished.sort();
-        let mut root = Tree::default();
+        let mut root = TreeBuilder::default();
         for (name, value) in &self.finished {
             root.put(IS_BUCKET, name.as_bytes(), value, value.len(), &mut self.pager);
         }
         let root = root.finish(&mut self.pager).expect("a database has buckets");
-        Layout { root, pages: self.pager.next }
+        Layout { root, page_count: self.pager.next_id }
     }
 }

@@ -2,10 +2,10 @@
 
 use quorate_base::Rng;
 
-use crate::responses::{Responses, escaped, request};
-use crate::{Answers, RandomClient, Words};
+use crate::responses::{ResponseReader, format_request, percent_encode};
+use crate::{Dictionary, RandomClient, ResponseCounts};
 
-/// Query parameters and their usual values. `ID` stands for a random word.
+/// Query parameters and their usual values. "ID" is a placeholder for a random argument.
 const PARAMETERS: &[(&str, &[&str])] = &[
     ("at", &["ID"]),
     ("after", &["ID"]),
@@ -20,43 +20,43 @@ const PARAMETERS: &[(&str, &[&str])] = &[
     ("address", &["127.0.0.1:1"]),
 ];
 
-pub struct Admin {
+pub struct AdminClient {
     calls: Vec<String>,
-    responses: Responses,
+    responses: ResponseReader,
 }
 
-impl Admin {
-    /// Each call is a method and a path, in which `ID` stands for any segment. The caller provides them, because the server's
-    /// table is in a crate that does I/O.
-    pub fn new(calls: Vec<String>) -> Admin {
-        Admin { calls, responses: Responses::default() }
+impl AdminClient {
+    /// Each call is a method and a path, in which "ID" is a placeholder for a segment. The caller provides the calls, because the
+    /// server's route table is in a crate that does I/O.
+    pub fn new(calls: Vec<String>) -> AdminClient {
+        AdminClient { calls, responses: ResponseReader::default() }
     }
 }
 
 /// Fills in the arguments of a call. Returns its method and its target.
-pub fn fill<'a>(call: &'a str, rng: &mut Rng, words: &Words) -> (&'a str, String) {
+pub fn fill_arguments<'a>(call: &'a str, rng: &mut Rng, dict: &Dictionary) -> (&'a str, String) {
     let (method, path) = call.split_once(' ').unwrap_or(("GET", call));
-    let mut target = path.replace("ID", &word(rng, words));
-    for nth in 0..rng.below(4) {
+    let mut target = path.replace("ID", &random_argument(rng, dict));
+    for index in 0..rng.below(4) {
         let (name, values) = if rng.chance(0.3) { &PARAMETERS[0] } else { rng.pick(PARAMETERS) };
-        let value = rng.pick(values).replace("ID", &word(rng, words));
-        target += &format!("{}{name}={value}", if nth == 0 { '?' } else { '&' });
+        let value = rng.pick(values).replace("ID", &random_argument(rng, dict));
+        target += &format!("{}{name}={value}", if index == 0 { '?' } else { '&' });
     }
     (method, target)
 }
 
-fn word(rng: &mut Rng, words: &Words) -> String {
+fn random_argument(rng: &mut Rng, dict: &Dictionary) -> String {
     match rng.below(5) {
         0 => rng.between(1, 5).to_string(),
-        1 => words.number(rng).to_string(),
-        2 => format!("{:x}", words.number(rng)),
-        _ => escaped(words.text(rng)),
+        1 => dict.number(rng).to_string(),
+        2 => format!("{:x}", dict.number(rng)),
+        _ => percent_encode(dict.text(rng)),
     }
 }
 
-impl RandomClient for Admin {
+impl RandomClient for AdminClient {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
-        self.responses = Responses::default();
+        self.responses = ResponseReader::default();
         Vec::new()
     }
 
@@ -64,22 +64,22 @@ impl RandomClient for Admin {
         true
     }
 
-    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let call = rng.pick(&self.calls);
-        let (method, target) = fill(call, rng, words);
-        out.extend_from_slice(request(method, &target, "", "").as_bytes());
+        let (method, target) = fill_arguments(call, rng, dict);
+        out.extend_from_slice(format_request(method, &target, "", "").as_bytes());
         call.clone()
     }
 
-    fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
-        self.responses.read(bytes, told)
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+        self.responses.read(bytes, decoded)
     }
 
-    fn names(&self) -> Vec<String> {
+    fn call_names(&self) -> Vec<String> {
         self.calls.clone()
     }
 
-    fn answers(&self) -> Answers {
-        self.responses.answers
+    fn response_counts(&self) -> ResponseCounts {
+        self.responses.counts
     }
 }

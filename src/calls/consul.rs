@@ -1,6 +1,6 @@
-//! Random requests of Consul's HTTP API, drawn from the server's table of routes.
+//! Random requests for Consul's HTTP API, generated from the server's route table.
 
-mod forms;
+mod templates;
 mod values;
 
 use std::io::Write;
@@ -9,25 +9,25 @@ use quorate_base::Rng;
 use quorate_doors::consul::routes::{ROUTES, Route};
 use serde_json::Value;
 
-use crate::responses::Responses;
-use crate::{Account, Answers, RandomClient, Words};
-use forms::{COMMON, FORMS, Form};
+use crate::responses::ResponseReader;
+use crate::{Account, Dictionary, RandomClient, ResponseCounts};
+use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
 /// A client that sends its account's secret as its token.
-pub struct Consul {
+pub struct ConsulClient {
     account: Account,
-    responses: Responses,
+    responses: ResponseReader,
 }
 
-impl Consul {
-    pub fn new(account: Account) -> Consul {
-        Consul { account, responses: Responses::default() }
+impl ConsulClient {
+    pub fn new(account: Account) -> ConsulClient {
+        ConsulClient { account, responses: ResponseReader::default() }
     }
 }
 
-impl RandomClient for Consul {
+impl RandomClient for ConsulClient {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
-        self.responses = Responses::default();
+        self.responses = ResponseReader::default();
         Vec::new()
     }
 
@@ -35,22 +35,28 @@ impl RandomClient for Consul {
         true
     }
 
-    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        // The table has the most used routes first, and the smaller of two draws prefers them.
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        // The table lists the most used routes first. Taking the smaller of two random indexes favours them.
         let count = ROUTES.len() as u64;
-        let nth = rng.below(count).min(rng.below(2 * count));
-        let Route { method, path, .. } = ROUTES[words.call.unwrap_or(nth as usize)];
-        // A route without a form borrows a random one.
-        let other = rng.pick(FORMS);
-        let form = FORMS.iter().find(|form| path["/v1/".len()..].starts_with(form.prefix)).unwrap_or(other);
+        let index = rng.below(count).min(rng.below(2 * count));
+        let Route { method, path, .. } = ROUTES[dict.call_index.unwrap_or(index as usize)];
+        // A route without a template uses a random template.
+        let fallback = rng.pick(TEMPLATES);
+        let route_template = TEMPLATES
+            .iter()
+            .find(|route_template| path["/v1/".len()..].starts_with(route_template.prefix))
+            .unwrap_or(fallback);
         let mut target = path.to_owned();
         if path.ends_with('/') {
-            target += &escaped(values::text(form.argument, rng, words).trim_start_matches('/'));
+            target +=
+                &escaped(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
         }
-        for (nth, parameter) in parameters(method, form, rng, words).iter().enumerate() {
-            target.extend([if nth == 0 { "?" } else { "&" }, parameter]);
+        for (index, parameter) in random_parameters(method, route_template, rng, dict).iter().enumerate() {
+            target.extend([if index == 0 { "?" } else { "&" }, parameter]);
         }
-        let body = match matches!(method, "PUT" | "POST").then(|| values::value(form.body, rng, words)) {
+        let body = match matches!(method, "PUT" | "POST")
+            .then(|| values::random_value(route_template.body, rng, dict))
+        {
             None => String::new(),
             Some(Value::String(text)) => text,
             Some(json) => json.to_string(),
@@ -60,45 +66,50 @@ impl RandomClient for Consul {
             let header = rng.pick(&["X-Consul-Token:", "Authorization: Bearer"]);
             let _ = write!(out, "{header} {}\r\n", self.account.secret);
         }
-        if words.is_compressed {
+        if dict.is_compressed {
             out.extend_from_slice(b"Accept-Encoding: gzip\r\n");
         }
         let _ = write!(out, "Content-Length: {}\r\n\r\n{body}", body.len());
         format!("{method} {path}")
     }
 
-    fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
-        self.responses.read(bytes, told)
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+        self.responses.read(bytes, decoded)
     }
 
-    fn answers(&self) -> Answers {
-        self.responses.answers
+    fn response_counts(&self) -> ResponseCounts {
+        self.responses.counts
     }
 
-    fn names(&self) -> Vec<String> {
+    fn call_names(&self) -> Vec<String> {
         ROUTES.iter().map(|Route { method, path, .. }| format!("{method} {path}")).collect()
     }
 }
 
-fn parameters(method: &str, form: &Form, rng: &mut Rng, words: &Words) -> Vec<String> {
-    let draw = |from: &[(&str, &str)], rng: &mut Rng, words: &Words| {
-        let (name, template) = rng.pick(from);
-        format!("{name}={}", escaped(&values::text(template, rng, words)))
+fn random_parameters(
+    method: &str,
+    route_template: &RouteTemplate,
+    rng: &mut Rng,
+    dict: &Dictionary,
+) -> Vec<String> {
+    let generate = |choices: &[(&str, &str)], rng: &mut Rng, dict: &Dictionary| {
+        let (name, template) = rng.pick(choices);
+        format!("{name}={}", escaped(&values::random_text(template, rng, dict)))
     };
-    let mut all = Vec::new();
+    let mut parameters = Vec::new();
     // A request with only one long list has it in its body.
-    if !form.parameters.is_empty()
-        && (words.list_group.is_none() || method == "GET" || !form.body.starts_with('@'))
+    if !route_template.parameters.is_empty()
+        && (dict.list_group.is_none() || method == "GET" || !route_template.body.starts_with('@'))
     {
-        all = words.list(rng, 2, |rng, words| draw(form.parameters, rng, words));
+        parameters = dict.list(rng, 2, |rng, dict| generate(route_template.parameters, rng, dict));
     }
     if rng.chance(0.3) {
-        all.push(draw(COMMON, rng, words));
+        parameters.push(generate(COMMON_PARAMS, rng, dict));
     }
     if method == "GET" && rng.chance(0.1) {
-        all.push(format!("index={}&wait={}", words.number(rng), rng.pick(&["20ms", "2s"])));
+        parameters.push(format!("index={}&wait={}", dict.number(rng), rng.pick(&["20ms", "2s"])));
     }
-    all
+    parameters
 }
 
 fn escaped(text: &str) -> String {
@@ -118,11 +129,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_route_is_drawn_and_every_placeholder_is_known() {
-        let (mut client, mut rng) = (Consul::new(Account::default()), Rng::new(1));
-        let mut missing = client.names();
+    fn every_route_is_generated_and_every_placeholder_is_known() {
+        let (mut client, mut rng) = (ConsulClient::new(Account::default()), Rng::new(1));
+        let mut missing = client.call_names();
         for _ in 0..10_000 {
-            let name = client.call(&mut rng, &Words::default(), &mut Vec::new());
+            let name = client.write_call(&mut rng, &Dictionary::default(), &mut Vec::new());
             missing.retain(|other| *other != name);
         }
         assert_eq!(missing, [""; 0]);

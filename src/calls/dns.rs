@@ -1,30 +1,31 @@
-//! Random DNS queries over TCP, for each kind of name in the server's table. A datagram is a call without its first two bytes.
+//! Random DNS queries over TCP, for each kind of name in the server's table. To send a query over UDP, drop its two-byte length
+//! prefix.
 
 use quorate_base::Rng;
 use quorate_doors::consul_dns::KINDS;
 
-use crate::{Answers, RandomClient, Words};
+use crate::{Dictionary, RandomClient, ResponseCounts};
 
-/// Names that have no kind: reverse lookups, and names outside the server's domain.
-const OTHERS: [&str; 2] = ["reverse", "foreign"];
+/// Queries that `KINDS` does not cover: reverse lookups, and names outside the server's domain.
+const OTHER_KINDS: [&str; 2] = ["reverse", "foreign"];
 /// A, SRV and ANY twice each, then NS, SOA, PTR, TXT, AAAA and AXFR.
-const TYPES: [u16; 12] = [1, 1, 33, 33, 255, 255, 2, 6, 12, 16, 28, 252];
+const QUERY_TYPES: [u16; 12] = [1, 1, 33, 33, 255, 255, 2, 6, 12, 16, 28, 252];
 /// An EDNS record that allows datagrams of 4,096 bytes.
 const EDNS: [u8; 11] = [0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];
 const LABEL_MAX: usize = 63;
-const RESPONSE_CODE: u8 = 0x0f;
+const RCODE_MASK: u8 = 0x0f;
 
-/// DNS has no credentials.
+/// A DNS client. It has no `Account`, because DNS has no authentication.
 #[derive(Default)]
-pub struct Dns {
+pub struct DnsClient {
     id: u16,
     inbox: Vec<u8>,
-    answers: Answers,
+    counts: ResponseCounts,
 }
 
-impl RandomClient for Dns {
+impl RandomClient for DnsClient {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
-        *self = Dns::default();
+        *self = DnsClient::default();
         Vec::new()
     }
 
@@ -32,18 +33,18 @@ impl RandomClient for Dns {
         true
     }
 
-    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        let kind = words.pick_call(rng, &self.names()).clone();
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        let kind = dict.pick_call(rng, &self.call_names()).clone();
         let has_edns = rng.chance(0.5);
         self.id = self.id.wrapping_add(1);
         let mut message = [self.id, 0x100, 1, 0, 0, has_edns.into()].map(u16::to_be_bytes).concat();
-        for label in name(&kind, rng, words).split('.').filter(|label| !label.is_empty()) {
+        for label in random_name(&kind, rng, dict).split('.').filter(|label| !label.is_empty()) {
             let label = &label.as_bytes()[..label.len().min(LABEL_MAX)];
             message.push(label.len() as u8);
             message.extend_from_slice(label);
         }
         message.push(0);
-        message.extend([*rng.pick(&TYPES), 1].map(u16::to_be_bytes).concat());
+        message.extend([*rng.pick(&QUERY_TYPES), 1].map(u16::to_be_bytes).concat());
         if has_edns {
             message.extend(EDNS);
         }
@@ -52,30 +53,30 @@ impl RandomClient for Dns {
         kind
     }
 
-    fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
-        told.extend_from_slice(bytes);
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+        decoded.extend_from_slice(bytes);
         self.inbox.extend_from_slice(bytes);
         while let [high, low, _, _, _, flags, ..] = self.inbox[..]
             && let end = 2 + usize::from(u16::from_be_bytes([high, low]))
             && end <= self.inbox.len()
         {
-            self.answers.count(flags & RESPONSE_CODE == 0);
+            self.counts.record(flags & RCODE_MASK == 0);
             self.inbox.drain(..end);
         }
         Ok(())
     }
 
-    fn answers(&self) -> Answers {
-        self.answers
+    fn response_counts(&self) -> ResponseCounts {
+        self.counts
     }
 
-    fn names(&self) -> Vec<String> {
-        KINDS.iter().chain(&OTHERS).map(|kind| kind.to_string()).collect()
+    fn call_names(&self) -> Vec<String> {
+        KINDS.iter().chain(&OTHER_KINDS).map(|kind| kind.to_string()).collect()
     }
 }
 
-fn name(kind: &str, rng: &mut Rng, words: &Words) -> String {
-    let [word, tag] = [words.text(rng), words.text(rng)]
+fn random_name(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
+    let [word, tag] = [dict.text(rng), dict.text(rng)]
         .map(|text| String::from_utf8_lossy(&text[..text.len().min(LABEL_MAX)]));
     match (kind, rng.below(6)) {
         ("reverse", host) => format!("{host}.0.0.127.in-addr.arpa"),

@@ -1,5 +1,5 @@
-//! Random calls of every protocol, drawn from the tables by which the servers read them. The searches for missing rights and
-//! for expensive requests send them. A call that is added to a server's table is drawn without further work.
+//! Generates random requests for every protocol from the servers' own dispatch tables. The permission search and the cost search
+//! send these requests. A call that is added to a server's table is covered automatically.
 
 pub mod admin;
 pub mod consul;
@@ -12,41 +12,42 @@ pub mod zk;
 
 use quorate_base::Rng;
 
-/// The first value of a counter. Numbers with as many digits are counters, and so are texts that end with such a number.
-pub const COUNTER: u64 = 1_000_000;
+/// The initial value of a counter, which `Dictionary::advanced` increments. Any seven-digit number is a counter, and so is any
+/// text that ends with such a number.
+pub const COUNTER_BASE: u64 = 1_000_000;
 const COUNTER_DIGITS: usize = 7;
 /// Each list of a request belongs to one of this many groups.
 pub const LIST_GROUPS: u64 = 6;
 
-/// What calls can name: things that exist, and some that do not.
+/// The argument values and options for generating calls. Some values refer to objects that exist, and some do not.
 #[derive(Clone, Debug, Default)]
-pub struct Words {
+pub struct Dictionary {
     /// Keys, paths, names, and ids as text.
     pub texts: Vec<Vec<u8>>,
-    /// Leases, sessions, members and revisions.
+    /// Lease ids, session ids, member ids and revisions.
     pub numbers: Vec<u64>,
-    /// The position of the call among `RandomClient::names`. With `None`, the call is random.
-    pub call: Option<usize>,
-    /// Whether the server hashes passwords quickly, so that requests need not avoid it.
+    /// The call to generate, as an index into `RandomClient::call_names`. `None` selects a random call.
+    pub call_index: Option<usize>,
+    /// Whether the server hashes passwords quickly, so that requests need not avoid hashing.
     pub is_hashing_fast: bool,
     /// The length of long lists. With 0, all lists are short.
     pub width: usize,
     /// Exactly the lists of this group are long. Without it, half of all lists are.
     pub list_group: Option<u64>,
     /// A seed for the last element of long lists.
-    pub ending: Option<u64>,
-    /// The number of levels of values that can be nested freely.
+    pub last_element_seed: Option<u64>,
+    /// The nesting depth of values that allow arbitrary nesting.
     pub depth: usize,
-    /// Whether to compress requests or to ask for compressed responses, where the protocol can.
+    /// Whether to compress requests or accept compressed responses, where the protocol supports it.
     pub is_compressed: bool,
     /// Whether gRPC messages lack their last byte.
     pub is_unfinished: bool,
 }
 
-impl Words {
-    /// Picks from a table in the order of `RandomClient::names`.
+impl Dictionary {
+    /// Picks the entry at `call_index`, or a random entry. `table` must be in the order of `RandomClient::call_names`.
     fn pick_call<'a, T>(&self, rng: &mut Rng, table: &'a [T]) -> &'a T {
-        self.call.map_or_else(|| rng.pick(table), |nth| &table[nth])
+        self.call_index.map_or_else(|| rng.pick(table), |index| &table[index])
     }
 
     pub fn text(&self, rng: &mut Rng) -> &[u8] {
@@ -57,37 +58,43 @@ impl Words {
         if self.numbers.is_empty() { 0 } else { *rng.pick(&self.numbers) }
     }
 
-    /// Draws up to `most` elements. With a width, half of the lists instead repeat one element that often, with advancing counters.
-    /// The last element of such a list may differ.
-    pub fn list<T>(&self, rng: &mut Rng, most: u64, mut draw: impl FnMut(&mut Rng, &Words) -> T) -> Vec<T> {
-        // The fork keeps all later draws independent of the width.
+    /// Generates up to `max_len` elements. If `width` is set, half of the lists instead repeat one element `width` times, with
+    /// increasing counters. The last element of such a list may differ.
+    pub fn list<T>(
+        &self,
+        rng: &mut Rng,
+        max_len: u64,
+        mut generate: impl FnMut(&mut Rng, &Dictionary) -> T,
+    ) -> Vec<T> {
+        // Fork the generator, so that later random values do not depend on the width.
         let mut rng = rng.fork();
-        let (count, is_long) = (rng.between(0, most), rng.chance(0.5));
+        let (count, is_long) = (rng.between(0, max_len), rng.chance(0.5));
         let is_long = self.list_group.map_or(is_long, |group| rng.clone().fork().below(LIST_GROUPS) == group);
         if !is_long || self.width == 0 {
-            return (0..count).map(|_| draw(&mut rng, self)).collect();
+            return (0..count).map(|_| generate(&mut rng, self)).collect();
         }
-        let other = (count > 1).then(|| rng.fork());
-        let (mut other, mut words) =
-            (self.ending.map(Rng::new).or(other), Words { width: 0, ..self.clone() });
-        let element = |nth| {
-            let mut rng = other.take_if(|_| nth + 1 == self.width).unwrap_or_else(|| rng.clone());
-            let element = draw(&mut rng, &words);
-            words.advance(1);
+        let last_rng = (count > 1).then(|| rng.fork());
+        let (mut last_rng, mut dict) =
+            (self.last_element_seed.map(Rng::new).or(last_rng), Dictionary { width: 0, ..self.clone() });
+        let element = |index| {
+            let mut rng = last_rng.take_if(|_| index + 1 == self.width).unwrap_or_else(|| rng.clone());
+            let element = generate(&mut rng, &dict);
+            dict.advance(1);
             element
         };
         (0..self.width).map(element).collect()
     }
 
-    /// Returns these words with every counter increased.
-    pub fn advanced(&self, steps: usize) -> Words {
-        let mut words = self.clone();
-        words.advance(steps);
-        words
+    /// Returns a copy in which every counter is increased by `steps`.
+    pub fn advanced(&self, steps: usize) -> Dictionary {
+        let mut dict = self.clone();
+        dict.advance(steps);
+        dict
     }
 
     fn advance(&mut self, steps: usize) {
-        let advance = |number: u64| (COUNTER..10 * COUNTER).contains(&number).then(|| number + steps as u64);
+        let advance =
+            |number: u64| (COUNTER_BASE..10 * COUNTER_BASE).contains(&number).then(|| number + steps as u64);
         let counter = |text: &[u8]| str::from_utf8(text.last_chunk::<COUNTER_DIGITS>()?).ok()?.parse().ok();
         for text in &mut self.texts {
             if let Some(next) = counter(text).and_then(advance) {
@@ -99,7 +106,7 @@ impl Words {
     }
 }
 
-/// Who a client says it is. Without a name it says nothing.
+/// A client's credentials. The default value is an anonymous client.
 #[derive(Clone, Debug, Default)]
 pub struct Account {
     pub name: String,
@@ -109,38 +116,38 @@ pub struct Account {
 
 /// The client's side of one protocol on one connection, without I/O.
 pub trait RandomClient {
-    /// The first bytes of a new connection, with the greeting and the credentials.
+    /// Returns the first bytes of a new connection: the handshake and the credentials.
     fn connect(&mut self, rng: &mut Rng) -> Vec<u8>;
 
-    /// The server has answered the greeting, and takes calls.
+    /// Whether the handshake is complete, so that the client can send calls.
     fn is_ready(&self) -> bool;
 
     /// Appends a call with random arguments. Returns its name in the server's table.
-    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String;
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String;
 
-    /// Takes bytes of the server. Appends to `out` what the protocol wants in return, and to `told` what the messages hold once
-    /// they are unpacked. An error means that the client cannot go on with this connection.
-    fn hear(&mut self, bytes: &[u8], out: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String>;
+    /// Handles bytes from the server. Appends any replies that the protocol requires to `out`, and the decoded payloads to
+    /// `decoded`. After an error, the connection is unusable.
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String>;
 
-    /// The names of all calls that it may draw.
-    fn names(&self) -> Vec<String>;
+    /// The names of all calls that this client can generate.
+    fn call_names(&self) -> Vec<String>;
 
     /// Counts the responses on the current connection.
-    fn answers(&self) -> Answers {
-        Answers::default()
+    fn response_counts(&self) -> ResponseCounts {
+        ResponseCounts::default()
     }
 }
 
-/// How many calls the server has carried out, and how many it has answered with an error.
+/// The numbers of successful responses and error responses.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Answers {
+pub struct ResponseCounts {
     pub accepted: u64,
-    pub refused: u64,
+    pub rejected: u64,
 }
 
-impl Answers {
-    pub fn count(&mut self, is_accepted: bool) {
+impl ResponseCounts {
+    pub fn record(&mut self, is_accepted: bool) {
         self.accepted += u64::from(is_accepted);
-        self.refused += u64::from(!is_accepted);
+        self.rejected += u64::from(!is_accepted);
     }
 }

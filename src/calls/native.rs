@@ -1,17 +1,18 @@
 //! Random requests of the native protocol.
 //!
-//! The request kinds come from `Ask::from_byte`, which the server uses too. The bodies are the server's own types, so a new
-//! kind, variant or field does not compile until this file draws it.
+//! The request kinds come from `RequestKind::from_byte`, which the server uses too. The bodies are the server's own types, so a
+//! new kind, variant or field causes a compile error until this file generates it.
 
 use quorate_base::Rng;
-use quorate_protocol::Open;
+use quorate_protocol::OpenSession;
 use quorate_protocol::ops::{
-    Compare, Delete, Grant, History, Must, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn,
+    Write,
 };
 use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{self, Ask, Front, Hello, Say};
+use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 
-use crate::{Account, Answers, RandomClient, Words};
+use crate::{Account, Dictionary, RandomClient, ResponseCounts};
 
 /// Evaluates one arm at random. The compiler checks that the patterns cover the enum.
 macro_rules! any_variant {
@@ -28,42 +29,43 @@ macro_rules! any_variant {
 const NODES_MAX: usize = 8;
 
 #[derive(Default)]
-pub struct Native {
+pub struct NativeClient {
     input: Vec<u8>,
     is_ready: bool,
-    /// The last request number of a write. Writes in a session must be numbered without gaps.
-    writes: u64,
-    others: u64,
-    /// The request number of the last `OpenSession`.
-    opening: Option<u64>,
+    /// The request id of the last write. The writes of a session must have consecutive ids.
+    last_write_id: u64,
+    other_requests: u64,
+    /// The request id of the last `OpenSession`.
+    open_request_id: Option<u64>,
     session: u64,
     watches: Vec<u64>,
-    answers: Answers,
+    counts: ResponseCounts,
 }
 
-impl Native {
+impl NativeClient {
     /// The native protocol has no credentials, so the account is not used.
-    pub fn new(_: Account) -> Native {
-        Native::default()
+    pub fn new(_: Account) -> NativeClient {
+        NativeClient::default()
     }
 
-    fn next_request(&mut self, kind: Ask) -> u64 {
-        if kind == Ask::Write {
-            self.writes += 1;
-            return self.writes;
+    fn next_request_id(&mut self, kind: RequestKind) -> u64 {
+        if kind == RequestKind::Write {
+            self.last_write_id += 1;
+            return self.last_write_id;
         }
-        self.others += 1;
-        wire::REQUEST_MAX - self.others
+        self.other_requests += 1;
+        wire::REQUEST_MAX - self.other_requests
     }
 }
 
-impl RandomClient for Native {
+impl RandomClient for NativeClient {
     fn connect(&mut self, rng: &mut Rng) -> Vec<u8> {
-        let (session, writes) = if rng.chance(0.3) { (self.session, self.writes) } else { (0, 0) };
-        *self = Native { session, writes, ..Native::default() };
-        let hello = Hello { session, ttl_ms: 5_000, seen: rng.below(3) };
+        let (session, last_write_id) =
+            if rng.chance(0.3) { (self.session, self.last_write_id) } else { (0, 0) };
+        *self = NativeClient { session, last_write_id, ..NativeClient::default() };
+        let hello = Hello { session, ttl_ms: 5_000, last_seen_revision: rng.below(3) };
         let mut out = Vec::new();
-        wire::put_frame(&mut out, Ask::Hello as u8, 0, &hello.encode());
+        wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &hello.encode());
         out
     }
 
@@ -71,145 +73,152 @@ impl RandomClient for Native {
         self.is_ready
     }
 
-    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        let weighted: Vec<Ask> = kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
-        let kind = words.call.and_then(|nth| kinds().nth(nth)).unwrap_or_else(|| *rng.pick(&weighted));
-        let request = self.next_request(kind);
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        let weighted: Vec<RequestKind> =
+            kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
+        let kind =
+            dict.call_index.and_then(|index| kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted));
+        let request = self.next_request_id(kind);
         let body = match kind {
-            Ask::Hello => Hello { session: words.number(rng), ttl_ms: 0, seen: 0 }.encode().to_vec(),
-            Ask::Write => {
-                let mut ops = words.list(rng, 2, op);
-                ops.push(op(rng, words));
+            RequestKind::Hello => {
+                Hello { session: dict.number(rng), ttl_ms: 0, last_seen_revision: 0 }.encode().to_vec()
+            }
+            RequestKind::Write => {
+                let mut ops = dict.list(rng, 2, random_op);
+                ops.push(random_op(rng, dict));
                 Write { ops }.encode()
             }
-            Ask::Read | Ask::ReadLocal => query(rng, words).encode(),
-            Ask::OpenSession => {
-                self.opening = Some(request);
-                Open { window: number(rng, words) as u16, ttl_ms: number(rng, words) as u32 }
-                    .encode()
-                    .to_vec()
+            RequestKind::Read | RequestKind::ReadLocal => random_query(rng, dict).encode(),
+            RequestKind::OpenSession => {
+                self.open_request_id = Some(request);
+                OpenSession {
+                    window: random_number(rng, dict) as u16,
+                    ttl_ms: random_number(rng, dict) as u32,
+                }
+                .encode()
+                .to_vec()
             }
-            Ask::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
-            Ask::CloseSession | Ask::KeepAlive => words.number(rng).to_le_bytes().to_vec(),
-            Ask::Watch => {
+            RequestKind::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
+            RequestKind::CloseSession | RequestKind::KeepAlive => dict.number(rng).to_le_bytes().to_vec(),
+            RequestKind::Watch => {
                 self.watches.push(request);
-                history(rng, words).encode()
+                random_history(rng, dict).encode()
             }
-            Ask::CancelWatch => self.watches.pop().unwrap_or(0).to_le_bytes().to_vec(),
-            Ask::Ping => words.text(rng).to_vec(),
+            RequestKind::CancelWatch => self.watches.pop().unwrap_or(0).to_le_bytes().to_vec(),
+            RequestKind::Ping => dict.text(rng).to_vec(),
         };
         wire::put_frame(out, kind as u8, request, &body);
         format!("{kind:?}")
     }
 
-    fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];
-        while let Front::Frame(head, mut body) =
-            wire::take_frame(&mut rest, u32::MAX).map_err(|why| why.to_string())?
+        while let ParseResult::Frame(header, mut body) =
+            wire::take_frame(&mut rest, u32::MAX).map_err(|error| error.to_string())?
         {
-            told.extend_from_slice(body);
-            match Say::from_byte(head.kind).ok_or("the server sent a frame of an unknown kind")? {
-                Say::Welcome => self.is_ready = true,
-                Say::Reply => {
-                    let reply = Reply::take(&mut body).filter(|reply| reply.status == Status::Ok);
-                    self.answers.count(reply.is_some());
-                    if self.opening == Some(head.request)
+            decoded.extend_from_slice(body);
+            match ResponseKind::from_byte(header.kind).ok_or("the server sent a frame of an unknown kind")? {
+                ResponseKind::Welcome => self.is_ready = true,
+                ResponseKind::Reply => {
+                    let reply = Reply::decode(&mut body).filter(|reply| reply.status == Status::Ok);
+                    self.counts.record(reply.is_some());
+                    if self.open_request_id == Some(header.request_id)
                         && let Some(id) = reply.and_then(|reply| reply.body.first_chunk())
                     {
                         self.session = u64::from_le_bytes(*id);
                     }
                 }
-                Say::Pong => self.answers.count(true),
-                Say::Error => self.answers.count(false),
-                Say::WatchEnded => self.answers.count(body.starts_with(&[0, 0])),
-                Say::Event | Say::LeaseGone => {}
+                ResponseKind::Pong => self.counts.record(true),
+                ResponseKind::Error => self.counts.record(false),
+                ResponseKind::WatchEnded => self.counts.record(body.starts_with(&[0, 0])),
+                ResponseKind::Event | ResponseKind::LeaseExpired => {}
             }
         }
         self.input.drain(..self.input.len() - rest.len());
         Ok(())
     }
 
-    fn names(&self) -> Vec<String> {
+    fn call_names(&self) -> Vec<String> {
         kinds().map(|kind| format!("{kind:?}")).collect()
     }
 
-    fn answers(&self) -> Answers {
-        self.answers
+    fn response_counts(&self) -> ResponseCounts {
+        self.counts
     }
 }
 
-fn kinds() -> impl Iterator<Item = Ask> {
-    (0..=u8::MAX).filter_map(Ask::from_byte)
+fn kinds() -> impl Iterator<Item = RequestKind> {
+    (0..=u8::MAX).filter_map(RequestKind::from_byte)
 }
 
-fn weight(kind: Ask) -> usize {
+fn weight(kind: RequestKind) -> usize {
     match kind {
-        Ask::Hello => 1, // A second greeting closes the connection.
-        Ask::Write => 24,
-        Ask::Read | Ask::ReadLocal => 10,
+        RequestKind::Hello => 1, // A second `Hello` closes the connection.
+        RequestKind::Write => 24,
+        RequestKind::Read | RequestKind::ReadLocal => 10,
         _ => 4,
     }
 }
 
-fn number(rng: &mut Rng, words: &Words) -> u64 {
+fn random_number(rng: &mut Rng, dict: &Dictionary) -> u64 {
     match rng.below(8) {
         0 => u64::MAX >> rng.below(64),
         1 | 2 => rng.below(16),
-        _ => words.number(rng),
+        _ => dict.number(rng),
     }
 }
 
-/// Mostly zero, which stands for "not set".
-fn optional(rng: &mut Rng, words: &Words) -> u64 {
-    if rng.chance(0.15) { number(rng, words) } else { 0 }
+/// Returns a value for an optional field. Most values are 0, which means "not set".
+fn random_optional(rng: &mut Rng, dict: &Dictionary) -> u64 {
+    if rng.chance(0.15) { random_number(rng, dict) } else { 0 }
 }
 
-fn flags(rng: &mut Rng) -> u16 {
+fn random_flags(rng: &mut Rng) -> u16 {
     if rng.chance(0.5) { 0 } else { (rng.next_u64() & rng.next_u64()) as u16 }
 }
 
 /// Returns the start and the end of a range: all keys, an open range, any range, a prefix, or one key.
-fn bounds(rng: &mut Rng, words: &Words) -> (Vec<u8>, Vec<u8>) {
-    let key = words.text(rng).to_vec();
+fn random_bounds(rng: &mut Rng, dict: &Dictionary) -> (Vec<u8>, Vec<u8>) {
+    let key = dict.text(rng).to_vec();
     let end = match rng.below(8) {
         0 => return (vec![0], vec![0]),
         1 => vec![0],
-        2 => words.text(rng).to_vec(),
+        2 => dict.text(rng).to_vec(),
         3 | 4 => [&key[..], &[0xff]].concat(),
         _ => Vec::new(),
     };
     (key, end)
 }
 
-fn op(rng: &mut Rng, words: &Words) -> Op {
+fn random_op(rng: &mut Rng, dict: &Dictionary) -> Op {
     any_variant! { rng,
-        Op::Put(_) => Op::Put(put(rng, words)),
-        Op::Delete(_) => Op::Delete(delete(rng, words)),
+        Op::Put(_) => Op::Put(random_put(rng, dict)),
+        Op::Delete(_) => Op::Delete(random_delete(rng, dict)),
         Op::Txn(_) => {
             let mut nodes = Vec::new();
-            add_node(rng, words, &mut nodes);
+            add_node(rng, dict, &mut nodes);
             Op::Txn(Txn { nodes })
         },
-        Op::Grant(_) => Op::Grant(Grant { lease: optional(rng, words), ttl_s: number(rng, words) }),
-        Op::Revoke { .. } => Op::Revoke { lease: words.number(rng) },
-        Op::Compact { .. } => Op::Compact { revision: number(rng, words) },
+        Op::Grant(_) => Op::Grant(Grant { lease: random_optional(rng, dict), ttl_s: random_number(rng, dict) }),
+        Op::Revoke { .. } => Op::Revoke { lease: dict.number(rng) },
+        Op::Compact { .. } => Op::Compact { revision: random_number(rng, dict) },
     }
 }
 
-fn put(rng: &mut Rng, words: &Words) -> Put {
-    let value = if rng.chance(0.2) { Vec::new() } else { words.text(rng).to_vec() };
-    let lease = if rng.chance(0.3) { words.number(rng) } else { 0 };
-    Put { key: words.text(rng).to_vec(), value, lease, flags: flags(rng) }
+fn random_put(rng: &mut Rng, dict: &Dictionary) -> Put {
+    let value = if rng.chance(0.2) { Vec::new() } else { dict.text(rng).to_vec() };
+    let lease = if rng.chance(0.3) { dict.number(rng) } else { 0 };
+    Put { key: dict.text(rng).to_vec(), value, lease, flags: random_flags(rng) }
 }
 
-fn delete(rng: &mut Rng, words: &Words) -> Delete {
-    let (key, end) = bounds(rng, words);
-    Delete { key, end, flags: flags(rng) }
+fn random_delete(rng: &mut Rng, dict: &Dictionary) -> Delete {
+    let (key, end) = random_bounds(rng, dict);
+    Delete { key, end, flags: random_flags(rng) }
 }
 
-fn range(rng: &mut Rng, words: &Words) -> Range {
-    let (key, end) = bounds(rng, words);
+fn random_range(rng: &mut Rng, dict: &Dictionary) -> Range {
+    let (key, end) = random_bounds(rng, dict);
     let sort = any_variant! { rng,
         Sort::Key => Sort::Key,
         Sort::Version => Sort::Version,
@@ -217,64 +226,72 @@ fn range(rng: &mut Rng, words: &Words) -> Range {
         Sort::Mod => Sort::Mod,
         Sort::Value => Sort::Value,
     };
-    let [revision, limit, min_mod, max_mod, min_create, max_create] = [(); 6].map(|()| optional(rng, words));
-    let (limit, flags) = (limit as u32, flags(rng));
+    let [revision, limit, min_mod, max_mod, min_create, max_create] =
+        [(); 6].map(|()| random_optional(rng, dict));
+    let (limit, flags) = (limit as u32, random_flags(rng));
     Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
 }
 
 /// Appends a node of a transaction, followed by its nested nodes. Returns its index.
-fn add_node(rng: &mut Rng, words: &Words, nodes: &mut Vec<Node>) -> u32 {
+fn add_node(rng: &mut Rng, dict: &Dictionary, nodes: &mut Vec<Node>) -> u32 {
     let index = nodes.len();
     nodes.push(Node::default());
     if index < NODES_MAX {
-        let [then, otherwise] = [(); 2].map(|()| words.list(rng, 2, |rng, words| step(rng, words, nodes)));
-        nodes[index] = Node { compares: words.list(rng, 2, compare), then, otherwise };
+        let [then, otherwise] =
+            [(); 2].map(|()| dict.list(rng, 2, |rng, dict| random_step(rng, dict, nodes)));
+        nodes[index] = Node { compares: dict.list(rng, 2, random_compare), then, otherwise };
     }
     index as u32
 }
 
-fn step(rng: &mut Rng, words: &Words, nodes: &mut Vec<Node>) -> Step {
+fn random_step(rng: &mut Rng, dict: &Dictionary, nodes: &mut Vec<Node>) -> Step {
     any_variant! { rng,
-        Step::Put(_) => Step::Put(put(rng, words)),
-        Step::Delete(_) => Step::Delete(delete(rng, words)),
-        Step::Range(_) => Step::Range(range(rng, words)),
-        Step::Node(_) => Step::Node(add_node(rng, words, nodes)),
+        Step::Put(_) => Step::Put(random_put(rng, dict)),
+        Step::Delete(_) => Step::Delete(random_delete(rng, dict)),
+        Step::Range(_) => Step::Range(random_range(rng, dict)),
+        Step::Node(_) => Step::Node(add_node(rng, dict, nodes)),
     }
 }
 
-fn compare(rng: &mut Rng, words: &Words) -> Compare {
-    let (key, end) = bounds(rng, words);
-    let must_be = any_variant! { rng,
-        Must::Equal => Must::Equal,
-        Must::Greater => Must::Greater,
-        Must::Less => Must::Less,
-        Must::NotEqual => Must::NotEqual,
+fn random_compare(rng: &mut Rng, dict: &Dictionary) -> Compare {
+    let (key, end) = random_bounds(rng, dict);
+    let compare_op = any_variant! { rng,
+        CompareOp::Equal => CompareOp::Equal,
+        CompareOp::Greater => CompareOp::Greater,
+        CompareOp::Less => CompareOp::Less,
+        CompareOp::NotEqual => CompareOp::NotEqual,
     };
     let target = any_variant! { rng,
-        Target::Version(_) => Target::Version(number(rng, words)),
-        Target::Create(_) => Target::Create(number(rng, words)),
-        Target::Mod(_) => Target::Mod(number(rng, words)),
-        Target::Lease(_) => Target::Lease(number(rng, words)),
-        Target::Value(_) => Target::Value(words.text(rng).to_vec()),
+        Target::Version(_) => Target::Version(random_number(rng, dict)),
+        Target::Create(_) => Target::Create(random_number(rng, dict)),
+        Target::Mod(_) => Target::Mod(random_number(rng, dict)),
+        Target::Lease(_) => Target::Lease(random_number(rng, dict)),
+        Target::Value(_) => Target::Value(dict.text(rng).to_vec()),
     };
-    Compare { key, end, must_be, target }
+    Compare { key, end, op: compare_op, target }
 }
 
-fn history(rng: &mut Rng, words: &Words) -> History {
-    let (key, end) = bounds(rng, words);
-    let revision = if rng.chance(0.5) { rng.below(3) } else { number(rng, words) };
-    History { key, end, revision, sub: optional(rng, words) as u32, flags: flags(rng) }
+fn random_history(rng: &mut Rng, dict: &Dictionary) -> HistoryQuery {
+    let (key, end) = random_bounds(rng, dict);
+    let revision = if rng.chance(0.5) { rng.below(3) } else { random_number(rng, dict) };
+    HistoryQuery {
+        key,
+        end,
+        revision,
+        sub_revision: random_optional(rng, dict) as u32,
+        flags: random_flags(rng),
+    }
 }
 
-fn query(rng: &mut Rng, words: &Words) -> Query {
+fn random_query(rng: &mut Rng, dict: &Dictionary) -> Query {
     any_variant! { rng,
-        Query::Range(_) => Query::Range(range(rng, words)),
-        Query::History(_) => Query::History(history(rng, words)),
+        Query::Range(_) => Query::Range(random_range(rng, dict)),
+        Query::HistoryQuery(_) => Query::HistoryQuery(random_history(rng, dict)),
         Query::Lease { .. } => {
-            let from = if rng.chance(0.7) { Vec::new() } else { words.text(rng).to_vec() };
-            Query::Lease { lease: words.number(rng), keys: rng.chance(0.7), from }
+            let from = if rng.chance(0.7) { Vec::new() } else { dict.text(rng).to_vec() };
+            Query::Lease { lease: dict.number(rng), keys: rng.chance(0.7), from }
         },
-        Query::Leases { .. } => Query::Leases { after: optional(rng, words) },
+        Query::Leases { .. } => Query::Leases { after: random_optional(rng, dict) },
         Query::Totals => Query::Totals,
     }
 }

@@ -1,13 +1,13 @@
-//! The parts of HTTP/1.1 that the clients of the etcd gateway and of the admin port share.
+//! HTTP/1.1 helpers for the clients of Consul, the etcd gateway and the admin port.
 
 use quorate_wire::response::take_response;
 
-use crate::Answers;
+use crate::ResponseCounts;
 
 const BODY_MAX: usize = 256 << 20;
 
-/// Returns a request. Each line of `headers` must end with CR LF.
-pub fn request(method: &str, target: &str, headers: &str, body: &str) -> String {
+/// Formats an HTTP/1.1 request. Each line of `headers` must end with CR LF.
+pub fn format_request(method: &str, target: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!(
         "{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -15,7 +15,7 @@ pub fn request(method: &str, target: &str, headers: &str, body: &str) -> String 
 }
 
 /// Percent-encodes a part of a URL.
-pub fn escaped(text: &[u8]) -> String {
+pub fn percent_encode(text: &[u8]) -> String {
     let escape = |&byte: &u8| match byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("%{byte:02X}"),
@@ -25,18 +25,18 @@ pub fn escaped(text: &[u8]) -> String {
 
 /// Reads and counts the responses on one connection.
 #[derive(Default)]
-pub struct Responses {
+pub struct ResponseReader {
     input: Vec<u8>,
-    pub answers: Answers,
+    pub counts: ResponseCounts,
 }
 
-impl Responses {
+impl ResponseReader {
     /// Appends the bodies of all complete responses to `bodies`.
     pub fn read(&mut self, bytes: &[u8], bodies: &mut Vec<u8>) -> Result<(), String> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];
-        while let Some(response) = take_response(&mut rest, BODY_MAX).map_err(|why| why.0)? {
-            self.answers.count(response.status < 400);
+        while let Some(response) = take_response(&mut rest, BODY_MAX).map_err(|error| error.0)? {
+            self.counts.record(response.status < 400);
             bodies.extend_from_slice(&response.body);
         }
         self.input.drain(..self.input.len() - rest.len());

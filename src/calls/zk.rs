@@ -1,35 +1,35 @@
-//! Random requests of ZooKeeper's protocol, drawn from `op::ALL`.
+//! Random ZooKeeper requests for all operations in `op::ALL`.
 
 use quorate_base::Rng;
-use quorate_doors::zk::wire::{framed, xid};
+use quorate_doors::zk::wire::{write_frame, xid};
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::op;
 
-use crate::{Account, Answers, RandomClient, Words};
+use crate::{Account, Dictionary, RandomClient, ResponseCounts};
 
 const TIMEOUT_MS: i32 = 30_000;
 const ALL_PERMISSIONS: i32 = 31;
 
 /// A session that authenticates with the `digest` scheme if its account has a name.
-pub struct Zk {
+pub struct ZkClient {
     account: Account,
     inbox: Vec<u8>,
     is_ready: bool,
     xid: i32,
-    answers: Answers,
+    counts: ResponseCounts,
 }
 
-impl Zk {
-    pub fn new(account: Account) -> Zk {
-        Zk { account, inbox: Vec::new(), is_ready: false, xid: 0, answers: Answers::default() }
+impl ZkClient {
+    pub fn new(account: Account) -> ZkClient {
+        ZkClient { account, inbox: Vec::new(), is_ready: false, xid: 0, counts: ResponseCounts::default() }
     }
 }
 
-impl RandomClient for Zk {
+impl RandomClient for ZkClient {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
-        *self = Zk::new(self.account.clone());
+        *self = ZkClient::new(self.account.clone());
         let mut out = Vec::new();
-        framed(&mut out, |out| {
+        write_frame(&mut out, |out| {
             out.put_i32(0); // The version of the protocol.
             out.put_i64(0); // The last zxid seen.
             out.put_i32(TIMEOUT_MS);
@@ -38,7 +38,7 @@ impl RandomClient for Zk {
             out.put_bool(false);
         });
         if !self.account.name.is_empty() {
-            framed(&mut out, |out| {
+            write_frame(&mut out, |out| {
                 out.put_i32(xid::AUTH);
                 out.put_i32(op::AUTH);
                 put_digest(out, self.account.name.as_bytes(), self.account.secret.as_bytes());
@@ -51,106 +51,106 @@ impl RandomClient for Zk {
         self.is_ready
     }
 
-    fn call(&mut self, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) -> String {
-        let (mut code, mut name) = *words.pick_call(rng, op::ALL);
-        // These operations end the connection, so they are drawn less often.
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        let (mut code, mut name) = *dict.pick_call(rng, op::ALL);
+        // These operations close the connection, so pick again to make them rarer.
         if code < 0 || matches!(code, op::CHECK | op::DELETE_CONTAINER | op::SASL) {
-            (code, name) = *words.pick_call(rng, op::ALL);
+            (code, name) = *dict.pick_call(rng, op::ALL);
         }
         self.xid += 1;
-        framed(out, |out| {
+        write_frame(out, |out| {
             out.put_i32(match code {
                 op::PING => xid::PING,
                 op::AUTH => xid::AUTH,
                 _ => self.xid,
             });
             out.put_i32(code);
-            put_record(code, rng, words, out);
+            put_record(code, rng, dict, out);
         });
         name.into()
     }
 
-    fn hear(&mut self, bytes: &[u8], _: &mut Vec<u8>, told: &mut Vec<u8>) -> Result<(), String> {
-        told.extend_from_slice(bytes);
+    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), String> {
+        decoded.extend_from_slice(bytes);
         self.inbox.extend_from_slice(bytes);
-        let (mut frames, mut left) = (Reader::new(&self.inbox), self.inbox.len());
+        let (mut frames, mut remaining) = (Reader::new(&self.inbox), self.inbox.len());
         while let Ok(Some(frame)) = frames.bytes() {
-            left = frames.rest().len();
+            remaining = frames.rest().len();
             let mut header = Reader::new(frame);
             // The first frame opens the session. Watch events and logins have negative ids.
             if let (true, Ok(1.. | xid::PING), Ok(_), Ok(code)) =
                 (self.is_ready, header.i32(), header.i64(), header.i32())
             {
-                self.answers.count(code == 0);
+                self.counts.record(code == 0);
             }
             self.is_ready = true;
         }
-        self.inbox.drain(..self.inbox.len() - left);
+        self.inbox.drain(..self.inbox.len() - remaining);
         Ok(())
     }
 
-    fn answers(&self) -> Answers {
-        self.answers
+    fn response_counts(&self) -> ResponseCounts {
+        self.counts
     }
 
-    fn names(&self) -> Vec<String> {
+    fn call_names(&self) -> Vec<String> {
         op::ALL.iter().map(|(_, name)| name.to_string()).collect()
     }
 }
 
-fn put_record(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
+fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
     match code {
         op::PING | op::WHO_AM_I | op::CLOSE_SESSION => {}
-        op::AUTH => put_digest(out, words.text(rng), b"guess"),
-        op::SASL => out.put_bytes(words.text(rng)),
+        op::AUTH => put_digest(out, dict.text(rng), b"guess"),
+        op::SASL => out.put_bytes(dict.text(rng)),
         op::MULTI => {
             let mut codes =
                 vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
             codes.extend((op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).filter(|_| rng.chance(0.7)));
-            put_multi(&codes, rng, words, out);
+            put_multi(&codes, rng, dict, out);
         }
         op::MULTI_READ => {
             let lists = [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
             put_multi(
                 &[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], lists].concat(),
                 rng,
-                words,
+                dict,
                 out,
             );
         }
-        // This read switches the connection to Keeper's form of `multiRead`.
+        // This read switches the connection to ClickHouse Keeper's variant of `multiRead`.
         op::GET_DATA if rng.chance(0.05) => {
             out.put_bytes(b"/keeper/feature_flags");
             out.put_bool(false);
         }
         op::RECONFIG => {
-            let leaving = words.list(rng, 2, |rng, _| rng.between(1, 5).to_string()).join(",");
+            let leaving = dict.list(rng, 2, |rng, _| rng.between(1, 5).to_string()).join(",");
             out.put_nullable(rng.chance(0.3).then_some(b"server.9=127.0.0.1:1:2:observer;3"));
             out.put_bytes(leaving.as_bytes());
             out.put_nullable(None);
             out.put_i64(-1);
         }
         op::SET_WATCHES | op::SET_WATCHES2 => {
-            out.put_i64(if rng.chance(0.5) { 0 } else { words.number(rng) as i64 });
+            out.put_i64(if rng.chance(0.5) { 0 } else { dict.number(rng) as i64 });
             for _ in 0..if code == op::SET_WATCHES { 3 } else { 5 } {
-                let paths = words.list(rng, 2, path);
+                let paths = dict.list(rng, 2, random_path);
                 out.put_i32(paths.len() as i32);
                 paths.iter().for_each(|path| out.put_bytes(path));
             }
         }
         _ => {
-            out.put_bytes(&path(rng, words));
-            put_after_path(code, rng, words, out);
+            out.put_bytes(&random_path(rng, dict));
+            put_after_path(code, rng, dict, out);
         }
     }
 }
 
-fn put_after_path(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
+fn put_after_path(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
     let version = *rng.pick(&[-1, -1, -1, 0, 1]);
     match code {
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
-            out.put_bytes(words.text(rng));
-            put_acl(rng, words, out);
+            out.put_bytes(dict.text(rng));
+            put_acl(rng, dict, out);
             out.put_i32(match code {
                 op::CREATE_CONTAINER => 4,
                 op::CREATE_TTL => rng.between(5, 6) as i32,
@@ -163,8 +163,8 @@ fn put_after_path(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
         }
         op::DELETE | op::CHECK | op::CHECK_NOT_EXISTS | op::TRY_REMOVE => out.put_i32(version),
         op::REMOVE_RECURSIVE | op::LIST_RECURSIVE => {
-            let any = words.number(rng) as i32;
-            out.put_i32(*rng.pick(&[1, 100, -1, i32::MAX, any]));
+            let random_limit = dict.number(rng) as i32;
+            out.put_i32(*rng.pick(&[1, 100, -1, i32::MAX, random_limit]));
         }
         op::CHECK_STAT => {
             out.put_i32(version);
@@ -175,34 +175,34 @@ fn put_after_path(code: i32, rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
         op::FILTERED_LIST => out.extend([2, 3].map(|end| rng.below(end) as u8)),
         op::LIST_WITH_DATA => out.extend([2, 3, 2, 2].map(|end| rng.below(end) as u8)),
         op::SET_DATA => {
-            out.put_bytes(words.text(rng));
+            out.put_bytes(dict.text(rng));
             out.put_i32(version);
         }
         op::SET_ACL => {
-            put_acl(rng, words, out);
+            put_acl(rng, dict, out);
             out.put_i32(version);
         }
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => out.put_bool(rng.chance(0.5)),
         op::ADD_WATCH => out.put_i32(rng.below(2) as i32),
         op::CHECK_WATCHES | op::REMOVE_WATCHES => out.put_i32(rng.between(1, 5) as i32),
         op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {}
-        // An operation without a line above: zeros are valid numbers, flags, strings and vectors.
+        // For any other operation, send zeros, which decode as valid numbers, flags, strings and vectors.
         _ => out.extend_from_slice(&[0; 32]),
     }
 }
 
-fn put_multi(codes: &[i32], rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
-    let put_head = |out: &mut Vec<u8>, code| {
+fn put_multi(codes: &[i32], rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
+    let put_header = |out: &mut Vec<u8>, code| {
         out.put_i32(code);
         out.put_bool(code == op::ERROR);
         out.put_i32(-1);
     };
-    words.list(rng, 3, |rng, words| {
+    dict.list(rng, 3, |rng, dict| {
         let code = *rng.pick(codes);
-        put_head(out, code);
-        put_record(code, rng, words, out);
+        put_header(out, code);
+        put_record(code, rng, dict, out);
     });
-    put_head(out, op::ERROR);
+    put_header(out, op::ERROR);
 }
 
 fn put_digest(out: &mut Vec<u8>, name: &[u8], password: &[u8]) {
@@ -211,13 +211,13 @@ fn put_digest(out: &mut Vec<u8>, name: &[u8], password: &[u8]) {
     out.put_bytes(&[name, b":", password].concat());
 }
 
-fn put_acl(rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
-    let mut entries = words.list(rng, 1, |rng, words| {
+fn put_acl(rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
+    let mut entries = dict.list(rng, 1, |rng, dict| {
         let permissions = rng.between(1, ALL_PERMISSIONS as u64) as i32;
         match rng.below(4) {
             0 => (permissions, "auth", Vec::new()),
-            1 => (permissions, "ip", format!("10.0.{}.0/24", words.number(rng) % 256).into_bytes()),
-            _ => (permissions, "digest", [words.text(rng), b":hash"].concat()),
+            1 => (permissions, "ip", format!("10.0.{}.0/24", dict.number(rng) % 256).into_bytes()),
+            _ => (permissions, "digest", [dict.text(rng), b":hash"].concat()),
         }
     });
     if rng.chance(0.9) {
@@ -231,14 +231,14 @@ fn put_acl(rng: &mut Rng, words: &Words, out: &mut Vec<u8>) {
     }
 }
 
-/// A word as an absolute path, or the parent or a child of that path.
-fn path(rng: &mut Rng, words: &Words) -> Vec<u8> {
-    let parts = |rng: &mut Rng| words.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
-    let mut all: Vec<&[u8]> = parts(rng).collect();
+/// Returns a text from the dictionary as an absolute path, or the parent or a child of that path.
+fn random_path(rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
+    let parts = |rng: &mut Rng| dict.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
+    let mut segments: Vec<&[u8]> = parts(rng).collect();
     match rng.below(6) {
-        0 => drop(all.pop()),
-        1 => all.extend(parts(rng).next_back()),
+        0 => drop(segments.pop()),
+        1 => segments.extend(parts(rng).next_back()),
         _ => {}
     }
-    [b"/", &all.join(&b'/')[..]].concat()
+    [b"/", &segments.join(&b'/')[..]].concat()
 }

@@ -1,7 +1,7 @@
 //! Checks histories of register operations from the clients' point of view. The simulator and `loadgen` both use this crate.
 //!
-//! Start with [`Operation`]: a history is a slice of them. [`linearizable`] searches for an order that explains all responses,
-//! which can take exponential time. [`in_order_of_revisions`] takes O(n log n), but trusts the revisions that the server reports.
+//! Start with [`Operation`]: a history is a slice of them. [`check_linearizable`] searches for an order that explains all responses,
+//! which can take exponential time. [`check_revision_order`] takes O(n log n), but trusts the revisions that the server reports.
 
 mod search;
 #[cfg(test)]
@@ -10,15 +10,15 @@ mod tests;
 use std::collections::HashSet;
 use std::fmt;
 
-pub use search::linearizable;
+pub use search::check_linearizable;
 
 /// A request to one register. Each register starts at 0, and each write in a history should use a new value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum RegisterOp {
     Read,
     Write(u64),
     /// Sets the register to `to` if it holds `from`.
-    Swap {
+    CompareAndSwap {
         from: u64,
         to: u64,
     },
@@ -28,8 +28,8 @@ pub enum Ask {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reply {
     /// The register's value before the operation. May be `None` for a plain write.
-    pub before: Option<u64>,
-    /// The realm's revision after a change, or at which the read was answered.
+    pub previous: Option<u64>,
+    /// The realm's revision after a write, or the revision at which a read was served.
     pub revision: u64,
 }
 
@@ -38,7 +38,7 @@ pub struct Reply {
 pub struct Operation {
     pub client: u32,
     pub register: u32,
-    pub ask: Ask,
+    pub request: RegisterOp,
     /// An operation with an unknown outcome has neither `end` nor `reply`. It may take effect at any time after `start`, or
     /// never.
     pub start: u64,
@@ -46,36 +46,38 @@ pub struct Operation {
     pub reply: Option<Reply>,
 }
 
-/// Why a history has not passed a check.
+/// The reason why a history failed a check.
 #[derive(Clone, Debug)]
-pub enum Refusal {
+pub enum CheckError {
     /// No order explains this register's operations. The longest valid prefix ends before `stuck`.
     NotLinearizable {
         register: u32,
         stuck: Vec<Operation>,
     },
     /// The search has reached its limit. The history may or may not be linearizable.
-    TooHard {
+    SearchLimitReached {
         register: u32,
         operations: usize,
     },
-    Revision {
-        what: &'static str,
+    RevisionOrder {
+        reason: &'static str,
         first: Operation,
         second: Operation,
     },
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CheckError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NotLinearizable { register, stuck } => {
+            CheckError::NotLinearizable { register, stuck } => {
                 write!(f, "register {register} is not linearizable; no order goes past {stuck:?}")
             }
-            Refusal::TooHard { register, operations } => {
+            CheckError::SearchLimitReached { register, operations } => {
                 write!(f, "register {register}: the search over {operations} operations was given up")
             }
-            Refusal::Revision { what, first, second } => write!(f, "{what}: {first:?}, then {second:?}"),
+            CheckError::RevisionOrder { reason, first, second } => {
+                write!(f, "{reason}: {first:?}, then {second:?}")
+            }
         }
     }
 }
@@ -83,68 +85,72 @@ impl fmt::Display for Refusal {
 /// Checks the history against the revisions that the server reported. Replaying the writes in revision order must produce every
 /// response. If one operation ended before another began, the later one must not have a lower revision, and must have a higher
 /// one if it changed a register.
-pub fn in_order_of_revisions(history: &[Operation]) -> Result<(), Box<Refusal>> {
-    let refuse = |what, first: &Operation, second: &Operation| {
-        Err(Box::new(Refusal::Revision { what, first: *first, second: *second }))
+pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>> {
+    let fail = |reason, first: &Operation, second: &Operation| {
+        Err(Box::new(CheckError::RevisionOrder { reason, first: *first, second: *second }))
     };
-    let mut known: Vec<(&Operation, Reply)> =
+    let mut completed: Vec<(&Operation, Reply)> =
         history.iter().filter_map(|op| op.reply.map(|reply| (op, reply))).collect();
     // Real-time order: for each start, track the highest revision that any client had received before it.
-    let mut by_end = known.clone();
+    let mut by_end = completed.clone();
     by_end.sort_by_key(|(op, _)| op.end);
-    known.sort_by_key(|(op, _)| op.start);
-    let (mut ended, mut highest): (usize, Option<(&Operation, Reply)>) = (0, None);
-    for &(op, reply) in &known {
-        while ended < by_end.len() && by_end[ended].0.end < Some(op.start) {
-            if highest.is_none_or(|(_, high)| by_end[ended].1.revision > high.revision) {
-                highest = Some(by_end[ended]);
+    completed.sort_by_key(|(op, _)| op.start);
+    let (mut ended_count, mut highest): (usize, Option<(&Operation, Reply)>) = (0, None);
+    for &(op, reply) in &completed {
+        while ended_count < by_end.len() && by_end[ended_count].0.end < Some(op.start) {
+            if highest
+                .is_none_or(|(_, highest_reply)| by_end[ended_count].1.revision > highest_reply.revision)
+            {
+                highest = Some(by_end[ended_count]);
             }
-            ended += 1;
+            ended_count += 1;
         }
-        let Some((earlier, high)) = highest else { continue };
-        if reply.revision < high.revision {
-            return refuse("an answer is older than one that ended before it began", earlier, op);
+        let Some((earlier, highest_reply)) = highest else { continue };
+        if reply.revision < highest_reply.revision {
+            return fail("an answer is older than one that ended before it began", earlier, op);
         }
-        if changes(op, reply) && reply.revision == high.revision {
-            return refuse("a write has the revision of a response that preceded it", earlier, op);
+        if is_mutation(op, reply) && reply.revision == highest_reply.revision {
+            return fail("a write has the revision of a response that preceded it", earlier, op);
         }
     }
     // Replay: each response must show the last known write to its register, or a write with an unknown outcome.
-    let mut changed: Vec<(&Operation, Reply)> =
-        known.iter().filter(|(op, reply)| changes(op, *reply)).copied().collect();
-    changed.sort_by_key(|(_, reply)| reply.revision);
-    if let Some(pair) = changed.windows(2).find(|pair| pair[0].1.revision == pair[1].1.revision) {
-        return refuse("two writes have the same revision", pair[0].0, pair[1].0);
+    let mut writes: Vec<(&Operation, Reply)> =
+        completed.iter().filter(|(op, reply)| is_mutation(op, *reply)).copied().collect();
+    writes.sort_by_key(|(_, reply)| reply.revision);
+    if let Some(pair) = writes.windows(2).find(|pair| pair[0].1.revision == pair[1].1.revision) {
+        return fail("two writes have the same revision", pair[0].0, pair[1].0);
     }
-    let unknown = history.iter().filter(|op| op.reply.is_none() && op.ask != Ask::Read);
-    let perhaps: HashSet<(u32, u64)> = unknown.map(|op| (op.register, to(op.ask))).collect();
-    known.sort_by_key(|(op, reply)| (reply.revision, !changes(op, *reply)));
-    let mut last: std::collections::BTreeMap<u32, &Operation> = Default::default();
-    for &(op, reply) in &known {
-        let expected = last.get(&op.register).map_or(0, |op| to(op.ask));
-        if reply.before.is_some_and(|before| before != expected && !perhaps.contains(&(op.register, before)))
-        {
-            let earlier = last.get(&op.register).copied().unwrap_or(op);
-            return refuse("an answer contradicts the changes before its revision", earlier, op);
+    let unknown = history.iter().filter(|op| op.reply.is_none() && op.request != RegisterOp::Read);
+    let possible_writes: HashSet<(u32, u64)> =
+        unknown.map(|op| (op.register, written_value(op.request))).collect();
+    completed.sort_by_key(|(op, reply)| (reply.revision, !is_mutation(op, *reply)));
+    let mut last_writes: std::collections::BTreeMap<u32, &Operation> = Default::default();
+    for &(op, reply) in &completed {
+        let expected = last_writes.get(&op.register).map_or(0, |op| written_value(op.request));
+        if reply.previous.is_some_and(|previous| {
+            previous != expected && !possible_writes.contains(&(op.register, previous))
+        }) {
+            let earlier = last_writes.get(&op.register).copied().unwrap_or(op);
+            return fail("an answer contradicts the changes before its revision", earlier, op);
         }
-        if changes(op, reply) {
-            last.insert(op.register, op);
+        if is_mutation(op, reply) {
+            last_writes.insert(op.register, op);
         }
     }
     Ok(())
 }
 
-fn to(ask: Ask) -> u64 {
-    match ask {
-        Ask::Write(to) | Ask::Swap { to, .. } => to,
-        Ask::Read => 0,
+fn written_value(request: RegisterOp) -> u64 {
+    match request {
+        RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } => to,
+        RegisterOp::Read => 0,
     }
 }
 
-fn changes(op: &Operation, reply: Reply) -> bool {
-    match op.ask {
-        Ask::Read => false,
-        Ask::Write(_) => true,
-        Ask::Swap { from, .. } => reply.before == Some(from),
+fn is_mutation(op: &Operation, reply: Reply) -> bool {
+    match op.request {
+        RegisterOp::Read => false,
+        RegisterOp::Write(_) => true,
+        RegisterOp::CompareAndSwap { from, .. } => reply.previous == Some(from),
     }
 }

@@ -6,43 +6,46 @@ use super::*;
 use crate::search::step;
 
 /// Generates a correct history with randomly overlapping operations.
-fn good(seed: u64, count: usize) -> Vec<Operation> {
+fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
     let mut rng = Rng::new(seed);
-    let mut held = [0u64; 3];
+    let mut values = [0u64; 3];
     let mut revision = 0;
-    let mut clients = [0u64; 6]; // When each client is idle again.
+    let mut idle_at = [0u64; 6]; // When each client is idle again.
     let mut now = 0;
     (0..count as u64)
         .map(|n| {
             now += rng.below(4) + 1; // The instant at which this operation takes effect.
             let client = rng.below(6) as usize;
             let register = rng.below(3) as usize;
-            let start = clients[client].max(now.saturating_sub(rng.below(12))).min(now);
+            let start = idle_at[client].max(now.saturating_sub(rng.below(12))).min(now);
             let end = now + rng.below(12);
-            clients[client] = end + 1;
+            idle_at[client] = end + 1;
             now = now.max(start);
-            let ask = match rng.below(3) {
-                0 => Ask::Read,
-                1 => Ask::Write(n + 1),
-                _ => Ask::Swap { from: if rng.chance(0.5) { held[register] } else { 1 }, to: n + 1 },
+            let request = match rng.below(3) {
+                0 => RegisterOp::Read,
+                1 => RegisterOp::Write(n + 1),
+                _ => RegisterOp::CompareAndSwap {
+                    from: if rng.chance(0.5) { values[register] } else { 1 },
+                    to: n + 1,
+                },
             };
-            let before = held[register];
-            let told = (!matches!(ask, Ask::Write(_)) || rng.chance(0.5)).then_some(before);
+            let before = values[register];
+            let reported = (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(before);
             let mut op = Operation {
                 client: client as u32,
                 register: register as u32,
-                ask,
+                request,
                 start,
                 end: Some(end),
-                reply: Some(Reply { before: told, revision }),
+                reply: Some(Reply { previous: reported, revision }),
             };
             // Unknown outcomes: some took effect, some did not.
             let unknown = rng.chance(0.1);
             if !unknown || rng.chance(0.5) {
-                held[register] = step(&op, before).unwrap();
-                revision += u64::from(changes(&op, op.reply.unwrap()));
+                values[register] = step(&op, before).unwrap();
+                revision += u64::from(is_mutation(&op, op.reply.unwrap()));
             }
-            op.reply = Some(Reply { before: told, revision });
+            op.reply = Some(Reply { previous: reported, revision });
             if unknown {
                 (op.end, op.reply) = (None, None);
             }
@@ -53,31 +56,31 @@ fn good(seed: u64, count: usize) -> Vec<Operation> {
 }
 
 #[test]
-fn true_histories_pass_both_checks() {
+fn valid_histories_pass_both_checks() {
     for seed in 0..300 {
-        let history = good(seed, 150);
-        linearizable(&history, usize::MAX).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal}"));
-        in_order_of_revisions(&history).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal}"));
+        let history = valid_history(seed, 150);
+        check_linearizable(&history, usize::MAX).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        check_revision_order(&history).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 /// On small random histories, the search agrees with an enumeration of all orders.
 #[test]
 fn the_search_agrees_with_trying_all_orders() {
-    fn any_order(ops: &[Operation], left: &mut Vec<usize>, value: u64) -> bool {
-        if left.iter().all(|&n| ops[n].end.is_none()) {
+    fn has_valid_order(ops: &[Operation], remaining: &mut Vec<usize>, value: u64) -> bool {
+        if remaining.iter().all(|&n| ops[n].end.is_none()) {
             return true;
         }
-        let earliest = left.iter().filter_map(|&n| ops[n].end).min().unwrap_or(u64::MAX);
-        (0..left.len()).any(|at| {
-            let n = left[at];
+        let earliest = remaining.iter().filter_map(|&n| ops[n].end).min().unwrap_or(u64::MAX);
+        (0..remaining.len()).any(|position| {
+            let n = remaining[position];
             if ops[n].start > earliest {
                 return false;
             }
             let Some(after) = step(&ops[n], value) else { return false };
-            left.remove(at);
-            let found = any_order(ops, left, after);
-            left.insert(at, n);
+            remaining.remove(position);
+            let found = has_valid_order(ops, remaining, after);
+            remaining.insert(position, n);
             found
         })
     }
@@ -90,40 +93,41 @@ fn the_search_agrees_with_trying_all_orders() {
             .map(|n| {
                 let start = rng.below(12);
                 let end = rng.chance(0.85).then(|| start + rng.below(8));
-                let ask = match rng.below(3) {
-                    0 => Ask::Read,
-                    1 => Ask::Write(if is_blind { rng.below(3) } else { n + 1 }),
-                    _ => Ask::Swap { from: rng.below(7), to: n + 1 },
+                let request = match rng.below(3) {
+                    0 => RegisterOp::Read,
+                    1 => RegisterOp::Write(if is_blind { rng.below(3) } else { n + 1 }),
+                    _ => RegisterOp::CompareAndSwap { from: rng.below(7), to: n + 1 },
                 };
-                let before = (!(is_blind && matches!(ask, Ask::Write(_)))).then(|| rng.below(3));
-                let reply = end.map(|_| Reply { before, revision: 0 });
-                Operation { client: n as u32, register: 0, ask, start, end, reply }
+                let before = (!(is_blind && matches!(request, RegisterOp::Write(_)))).then(|| rng.below(3));
+                let reply = end.map(|_| Reply { previous: before, revision: 0 });
+                Operation { client: n as u32, register: 0, request, start, end, reply }
             })
             .collect();
-        let truth = any_order(&ops, &mut (0..ops.len()).collect(), 0);
-        assert_eq!(linearizable(&ops, usize::MAX).is_ok(), truth, "seed {seed}: {ops:?}");
-        verdicts[usize::from(truth)] += 1;
+        let expected = has_valid_order(&ops, &mut (0..ops.len()).collect(), 0);
+        assert_eq!(check_linearizable(&ops, usize::MAX).is_ok(), expected, "seed {seed}: {ops:?}");
+        verdicts[usize::from(expected)] += 1;
     }
     assert!(verdicts.iter().all(|&n| n > 50), "both verdicts must occur: {verdicts:?}");
 }
 
 /// Adds a stale read to correct histories. Both checks must reject them.
 #[test]
-fn broken_histories_are_refused() {
+fn stale_reads_are_rejected() {
     let (mut by_search, mut by_revision, mut tried) = (0, 0, 0);
     for seed in 0..200 {
-        let mut history = good(seed, 150);
+        let mut history = valid_history(seed, 150);
         let mut rng = Rng::new(seed ^ 0xbad);
         // Replace a read's response with that of a much earlier read.
         let Some(late) = (100..history.len()).find(|&n| {
-            history[n].ask == Ask::Read && history[n].reply.is_some_and(|reply| reply.before > Some(20))
+            history[n].request == RegisterOp::Read
+                && history[n].reply.is_some_and(|reply| reply.previous > Some(20))
         }) else {
             continue;
         };
         let register = history[late].register;
         let old: Vec<Reply> = history[..40]
             .iter()
-            .filter(|op| op.register == register && op.ask == Ask::Read)
+            .filter(|op| op.register == register && op.request == RegisterOp::Read)
             .filter_map(|op| op.reply)
             .collect();
         if old.is_empty() {
@@ -131,36 +135,44 @@ fn broken_histories_are_refused() {
         }
         history[late].reply = Some(*rng.pick(&old));
         tried += 1;
-        by_search += u32::from(linearizable(&history, usize::MAX).is_err());
-        by_revision += u32::from(in_order_of_revisions(&history).is_err());
+        by_search += u32::from(check_linearizable(&history, usize::MAX).is_err());
+        by_revision += u32::from(check_revision_order(&history).is_err());
     }
     assert!(tried > 100);
     assert_eq!((by_search, by_revision), (tried, tried));
 }
 
 #[test]
-fn a_lost_write_and_a_double_write_are_refused() {
-    let op = |ask, start, end, before| Operation {
+fn lost_and_duplicated_writes_are_rejected() {
+    let op = |request, start, end, before| Operation {
         client: 0,
         register: 0,
-        ask,
+        request,
         start,
         end: Some(end),
-        reply: Some(Reply { before: Some(before), revision: start }),
+        reply: Some(Reply { previous: Some(before), revision: start }),
     };
-    let lost = [op(Ask::Write(5), 1, 2, 0), op(Ask::Read, 3, 4, 0)];
-    assert!(linearizable(&lost, usize::MAX).is_err());
-    let doubled = [op(Ask::Write(5), 1, 2, 0), op(Ask::Write(6), 3, 4, 5), op(Ask::Read, 5, 6, 5)];
-    assert!(linearizable(&doubled, usize::MAX).is_err());
+    let lost = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Read, 3, 4, 0)];
+    assert!(check_linearizable(&lost, usize::MAX).is_err());
+    let doubled =
+        [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
+    assert!(check_linearizable(&doubled, usize::MAX).is_err());
     // A write with an unknown outcome may take effect late, but only once.
-    let mut late = vec![op(Ask::Write(5), 1, 1, 0), op(Ask::Write(6), 2, 3, 0), op(Ask::Read, 4, 5, 5)];
+    let mut late = vec![
+        op(RegisterOp::Write(5), 1, 1, 0),
+        op(RegisterOp::Write(6), 2, 3, 0),
+        op(RegisterOp::Read, 4, 5, 5),
+    ];
     (late[0].end, late[0].reply) = (None, None);
-    assert!(linearizable(&late, usize::MAX).is_ok());
-    late.extend([op(Ask::Write(7), 6, 7, 5), op(Ask::Read, 8, 9, 5)]);
-    assert!(linearizable(&late, usize::MAX).is_err());
+    assert!(check_linearizable(&late, usize::MAX).is_ok());
+    late.extend([op(RegisterOp::Write(7), 6, 7, 5), op(RegisterOp::Read, 8, 9, 5)]);
+    assert!(check_linearizable(&late, usize::MAX).is_err());
 }
 
 #[test]
 fn the_search_gives_up_at_its_limit() {
-    assert!(matches!(*linearizable(&good(1, 150), 3).unwrap_err(), Refusal::TooHard { .. }));
+    assert!(matches!(
+        *check_linearizable(&valid_history(1, 150), 3).unwrap_err(),
+        CheckError::SearchLimitReached { .. }
+    ));
 }

@@ -1,9 +1,9 @@
-//! The async client. It works with any executor, because a thread of its own drives the connection.
+//! The async client. It works with any executor, because a background thread handles the connection.
 
 use std::sync::Arc;
 
 use futures_channel::oneshot;
-use quorate_protocol::ops::{Delete, Grant, History, Op, Put, Range, Txn};
+use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
 use crate::calls::{Calls, Request};
 use crate::worker::{self, Command, Handle};
@@ -19,11 +19,11 @@ pub struct AsyncClient {
     local: bool,
 }
 
-/// A watch that continues after reconnections. The client buffers its changes until they are read. Dropping it cancels it.
+/// A watch that resumes after a reconnect. The client buffers the changes until they are read. Dropping the watch cancels it.
 pub struct AsyncWatch {
     worker: Arc<Handle>,
     id: WatchId,
-    /// Outlives a dropped call of `changes`, so that the next call gets its result.
+    /// The request in flight. It survives a dropped `changes` future, so that the next call receives its result.
     pending: Option<oneshot::Receiver<Result<Changes, Error>>>,
 }
 
@@ -36,7 +36,7 @@ macro_rules! asynchronous {
 }
 
 impl AsyncClient {
-    /// Connects, and opens the exactly-once session if the configuration asks for one.
+    /// Connects, and opens an exactly-once session if one is configured.
     pub async fn connect(config: Config) -> Result<AsyncClient, Error> {
         Ok(AsyncClient { worker: Arc::new(worker::spawn(config).await?), local: false })
     }
@@ -48,9 +48,9 @@ impl AsyncClient {
 
     operations!(asynchronous);
 
-    /// Watches a range from a revision on. Revision 0 means from now on.
-    pub async fn watch(&self, history: History) -> Result<AsyncWatch, Error> {
-        let id = self.worker.submit(|reply| Command::Watch(history, reply)).await??;
+    /// Watches a key range, starting at the given revision. Revision 0 watches only future changes.
+    pub async fn watch(&self, query: HistoryQuery) -> Result<AsyncWatch, Error> {
+        let id = self.worker.submit(|reply| Command::Watch(query, reply)).await??;
         Ok(AsyncWatch { worker: self.worker.clone(), id, pending: None })
     }
 }

@@ -1,10 +1,10 @@
-//! A client with one call per operation.
+//! The blocking client.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use quorate_protocol::ops::{Delete, Grant, History, Op, Put, Range, Txn};
+use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
 use super::calls::{Calls, Request};
 use super::config::Config;
@@ -13,7 +13,7 @@ use super::pipe::Pipe;
 use super::responses::{Deleted, Kv, Lease, Outcome, Ranged, Totals};
 use super::watch::{Changes, WatchId};
 
-/// Waits for every answer. All reads are linearizable unless `local_reads` is on.
+/// A client whose calls block until the response arrives. Reads are linearizable unless `local_reads` is enabled.
 pub struct Client {
     pipe: Pipe,
     local: bool,
@@ -22,7 +22,7 @@ pub struct Client {
 macro_rules! blocking {
     ($($(#[$doc:meta])* fn $name:ident($($arg:ident: $Arg:ty),*) -> $Result:ty;)*) => {
         $($(#[$doc])* pub fn $name(&mut self, $($arg: $Arg),*) -> Result<$Result, Error> {
-            complete(Calls::$name(self, $($arg),*))
+            poll_once(Calls::$name(self, $($arg),*))
         })*
     };
 }
@@ -37,8 +37,8 @@ impl Client {
         &mut self.pipe
     }
 
-    /// With `local`, the server answers reads from its own state, which may lag behind. This is faster, and works without a
-    /// quorum.
+    /// If `local` is true, the server serves reads from its own state, which may be stale. Such reads are faster and work without
+    /// a quorum.
     pub fn local_reads(&mut self, local: bool) {
         self.local = local;
     }
@@ -46,8 +46,8 @@ impl Client {
     operations!(blocking);
 
     /// See `Pipe::watch`.
-    pub fn watch(&mut self, history: History) -> Result<WatchId, Error> {
-        self.pipe.watch(history)
+    pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
+        self.pipe.watch(query)
     }
 
     pub fn next_changes(&mut self, watch: WatchId, timeout: Duration) -> Result<Option<Changes>, Error> {
@@ -61,8 +61,8 @@ impl Client {
 
 impl Calls for Client {
     async fn send(&mut self, request: Request) -> Result<Vec<u8>, Error> {
-        let ticket = request.start(&mut self.pipe)?;
-        self.pipe.finish(ticket)
+        let request_id = request.start(&mut self.pipe)?;
+        self.pipe.finish(request_id)
     }
 
     fn reads_locally(&self) -> bool {
@@ -71,7 +71,7 @@ impl Calls for Client {
 }
 
 /// Runs an operation. One poll completes it, because this client's `send` blocks.
-fn complete<T>(operation: impl Future<Output = T>) -> T {
+fn poll_once<T>(operation: impl Future<Output = T>) -> T {
     match pin!(operation).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => unreachable!("a blocking call does not suspend"),

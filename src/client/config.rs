@@ -1,40 +1,41 @@
-//! The configuration of a client: servers, time limits, session and TLS.
+//! The configuration of a client: servers, timeouts, session and TLS.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_tls::{self as tls, BadTls};
+use quorate_tls::{self as tls, TlsError};
 
-/// The addresses of the servers, and the time limits.
+/// The server addresses and connection settings of a client.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `host:port` of every server's native door. The client tries them in turn.
     pub servers: Vec<String>,
-    /// The time limit for one server to accept a connection and to answer the greeting.
+    /// The timeout for connecting to one server, including the handshake.
     pub connect_timeout: Duration,
-    /// The time limit of a request, including all reconnections.
+    /// The timeout of a request, including all reconnections.
     pub timeout: Duration,
     /// The exactly-once session for writes, if any.
     pub session: Option<Session>,
-    /// For doors with TLS; `None`: without TLS.
+    /// The TLS settings, or `None` for plaintext.
     pub tls: Option<Tls>,
     /// The maximum number of pending requests. Further requests wait.
-    pub outstanding: usize,
+    pub outstanding_max: usize,
 }
 
-/// The trusted authorities, and the client's certificate.
+/// The trusted CA certificates and the optional client certificate.
 #[derive(Clone, Debug)]
 pub struct Tls(pub(super) Arc<rustls::ClientConfig>);
 
 impl Tls {
-    /// Reads PEM files: the servers' authorities, and the client's certificate and key. Servers require these by default.
-    pub fn load(ca: &Path, own: Option<(&Path, &Path)>) -> Result<Tls, BadTls> {
-        tls::client(ca, own).map(Tls)
+    /// Loads the CA certificates and the client's certificate and key from PEM files. By default, servers require a client
+    /// certificate.
+    pub fn load(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Tls, TlsError> {
+        tls::client_config(ca, client_cert).map(Tls)
     }
 }
 
-/// The wanted properties of the exactly-once session. The server may grant less.
+/// The requested parameters of an exactly-once session. The server may grant smaller values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     /// The maximum number of pending writes.
@@ -57,7 +58,7 @@ impl Config {
             timeout: Duration::from_secs(10),
             session: None,
             tls: None,
-            outstanding: 1024,
+            outstanding_max: 1024,
         }
     }
 

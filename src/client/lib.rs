@@ -1,9 +1,9 @@
 //! The native client of quorate, with blocking, pipelined and async calls. Begin with [`Client`] or [`AsyncClient`].
 //!
-//! [`Client`] offers one call per operation. It is built on [`Pipe`], which allows any number of concurrent requests: `start_*`
-//! sends, `finish` waits. Both reconnect by themselves, to the next server of the list. They repeat unanswered requests where
-//! that is safe: reads always, writes within an exactly-once session. A write outside a session whose connection broke ends in
-//! [`Error::Unknown`]: it may have been carried out.
+//! [`Client`] offers one call per operation. It is built on [`Pipe`], which pipelines requests: `start_*` sends a request and
+//! `finish` waits for its response. Both reconnect automatically to the next server in the list, and retry pending requests where
+//! that is safe. Reads are always retried, and writes only within an exactly-once session. Outside a session, a write whose
+//! connection broke fails with [`Error::Unknown`], because it may have been applied.
 //!
 //! ```no_run
 //! use quorate_client::{Client, Config};
@@ -21,13 +21,13 @@
 //! use quorate_client::{Config, Op, Pipe, Put, Session};
 //!
 //! let mut pipe = Pipe::connect(Config::new(["127.0.0.1:7411"]).exactly_once(Session::default()))?;
-//! let mut tickets = Vec::new();
+//! let mut requests = Vec::new();
 //! for n in 0..1000 {
 //!     let put = Put { key: format!("key-{n}").into_bytes(), value: b"value".to_vec(), ..Put::default() };
-//!     tickets.push(pipe.start_write(&[Op::Put(put)])?);
+//!     requests.push(pipe.start_write(&[Op::Put(put)])?);
 //! }
-//! for ticket in tickets {
-//!     pipe.finish(ticket)?;
+//! for request in requests {
+//!     pipe.finish(request)?;
 //! }
 //! # Ok::<(), quorate_client::Error>(())
 //! ```
@@ -35,11 +35,11 @@
 //! With any async executor:
 //!
 //! ```no_run
-//! use quorate_client::{AsyncClient, Config, History};
+//! use quorate_client::{AsyncClient, Config, HistoryQuery};
 //!
 //! # async fn example() -> Result<(), quorate_client::Error> {
 //! let client = AsyncClient::connect(Config::new(["127.0.0.1:7411"])).await?;
-//! let mut watch = client.watch(History { key: b"greeting".to_vec(), ..History::default() }).await?;
+//! let mut watch = client.watch(HistoryQuery { key: b"greeting".to_vec(), ..HistoryQuery::default() }).await?;
 //! let revision = client.put(b"greeting", b"hello").await?;
 //! assert_eq!(watch.changes().await?.revision, revision);
 //! # Ok(())
@@ -55,8 +55,8 @@ mod calls;
 mod asynchronous;
 mod blocking;
 mod config;
+mod connection;
 mod error;
-mod link;
 mod pipe;
 pub mod responses;
 mod watch;
@@ -66,11 +66,12 @@ pub use asynchronous::{AsyncClient, AsyncWatch};
 pub use blocking::Client;
 pub use config::{Config, Session, Tls};
 pub use error::Error;
-pub use pipe::{Finished, Pipe, Ticket};
+pub use pipe::{Completion, Pipe, RequestId};
 pub use quorate_protocol::ops::{
-    Compare, Delete, Grant, History, Must, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, flag,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn,
+    flag,
 };
 pub use quorate_protocol::reply::Status;
-pub use quorate_tls::BadTls;
+pub use quorate_tls::TlsError;
 pub use responses::{Deleted, Kv, Lease, Outcome, Ranged, Totals};
 pub use watch::{Change, Changes, WatchId};

@@ -1,93 +1,96 @@
-//! Many concurrent requests over one connection, which is replaced when it breaks.
+//! Pipelines requests over one connection, and reconnects when it breaks.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::Open;
-use quorate_protocol::ops::{self, History, Op, Query};
+use quorate_protocol::OpenSession;
+use quorate_protocol::ops::{self, HistoryQuery, Op, Query};
 use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{self, Ask, Fault, HEAD, Hello, KIND, REQUEST_MAX, Say};
+use quorate_protocol::wire::{
+    self, ErrorCode, HEADER_BYTES, Hello, KIND_OFFSET, REQUEST_MAX, RequestKind, ResponseKind,
+};
 
 use super::config::Config;
+use super::connection::Connection;
 use super::error::Error;
-use super::link::Link;
 use super::watch::{Changes, WatchId, Watches};
 
 /// Identifies a request until it is finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[must_use]
-pub struct Ticket(u64);
+pub struct RequestId(u64);
 
 /// A finished request with its result.
-pub type Finished = (Ticket, Result<Vec<u8>, Error>);
+pub type Completion = (RequestId, Result<Vec<u8>, Error>);
 
-/// A connection with any number of concurrent requests.
+/// A pipelined connection that reconnects automatically.
 pub struct Pipe {
     config: Config,
-    link: Option<Link>,
+    conn: Option<Connection>,
     /// The next server to try.
-    server: usize,
-    session: Option<Opened>,
-    /// The number of the session's next write. It keeps growing in later sessions, so that tickets are unique.
-    next: u64,
-    /// The last number of a request that is not a write of the session.
-    free: u64,
-    outstanding: BTreeMap<u64, Sent>,
-    done: BTreeMap<u64, Result<Vec<u8>, Error>>,
+    server_index: usize,
+    session: Option<ActiveSession>,
+    /// The request id of the next session write. It is not reset for a new session, so that request ids stay unique.
+    next_write_id: u64,
+    /// The last id given to a request that is not a session write.
+    last_sessionless_id: u64,
+    outstanding: BTreeMap<u64, PendingRequest>,
+    completed: BTreeMap<u64, Result<Vec<u8>, Error>>,
     pub(super) watches: Watches,
-    gone_leases: Vec<u64>,
-    connections: u64,
-    /// The highest revision that any server has shown. Answers with an older state are not accepted.
-    seen: u64,
+    expired_leases: Vec<u64>,
+    connect_count: u64,
+    /// The highest revision seen in any response. It is sent in the handshake, so that a lagging server does not serve older
+    /// state.
+    seen_revision: u64,
 }
 
 /// The exactly-once session.
-struct Opened {
+struct ActiveSession {
     id: u64,
     window: u64,
     ttl_ms: u32,
 }
 
-struct Sent {
+struct PendingRequest {
     frame: Vec<u8>,
-    again: Again,
-    /// The caller has given up. The entry stays, since a slot of the session may be reused only when its write is known to have
-    /// ended.
+    retry: Retry,
+    /// The caller no longer waits for the result. The entry stays, because a slot of the session's window may be reused only once
+    /// its write has completed.
     abandoned: bool,
 }
 
 /// Whether the request may be sent again on another connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Again {
+enum Retry {
     Yes,
-    /// A write without a session.
+    /// The request is not idempotent, for example a write outside a session.
     No,
 }
 
-/// The first number of requests that are not writes of the session.
-const FREE: u64 = REQUEST_MAX / 2;
+/// Session writes have ids below this value. All other requests have ids above it.
+const SESSIONLESS_ID_BASE: u64 = REQUEST_MAX / 2;
 
-/// The first pause between two rounds over all servers. It doubles each time, up to the second value.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The initial delay between two passes over the server list. It doubles each time, up to `BACKOFF_MAX`.
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 impl Pipe {
     fn new(config: Config) -> Pipe {
         Pipe {
             config,
-            link: None,
-            server: 0,
+            conn: None,
+            server_index: 0,
             session: None,
-            next: 1,
-            free: FREE,
+            next_write_id: 1,
+            last_sessionless_id: SESSIONLESS_ID_BASE,
             outstanding: BTreeMap::new(),
-            done: BTreeMap::new(),
+            completed: BTreeMap::new(),
             watches: Watches::default(),
-            gone_leases: Vec::new(),
-            connections: 0,
-            seen: 0,
+            expired_leases: Vec::new(),
+            connect_count: 0,
+            seen_revision: 0,
         }
     }
 
@@ -95,232 +98,234 @@ impl Pipe {
     pub fn connect(config: Config) -> Result<Pipe, Error> {
         let mut pipe = Pipe::new(config);
         let deadline = pipe.deadline();
-        pipe.ensure_link(deadline)?;
+        pipe.ensure_connected(deadline)?;
         pipe.ensure_session()?;
         Ok(pipe)
     }
 
-    /// Starts one command: its operations are carried out together in the log, each with its own revision. `finish` returns their
-    /// replies, one after the other.
-    pub fn start_write(&mut self, ops: &[Op]) -> Result<Ticket, Error> {
+    /// Starts a write. The operations form one command in the log, but each gets its own revision. `finish` returns their
+    /// replies, concatenated in order.
+    pub fn start_write(&mut self, ops: &[Op]) -> Result<RequestId, Error> {
         self.start_write_bytes(&ops::Write { ops: ops.to_vec() }.encode())
     }
 
-    /// The same, with the archive of a `Write`.
-    pub fn start_write_bytes(&mut self, archive: &[u8]) -> Result<Ticket, Error> {
+    /// Like `start_write`, but takes an encoded `Write`.
+    pub fn start_write_bytes(&mut self, encoded: &[u8]) -> Result<RequestId, Error> {
         self.ensure_session()?;
         if self.session.is_none() {
-            let number = self.free_number();
-            return self.start(Ask::Write, number, archive, Again::No);
+            let id = self.next_sessionless_id();
+            return self.start(RequestKind::Write, id, encoded, Retry::No);
         }
-        self.wait_while(|pipe| pipe.window_is_full() || pipe.is_full())?;
-        self.ensure_session()?; // It may have expired during the wait.
-        let number = self.next;
-        let ticket = self.start(Ask::Write, number, archive, Again::Yes)?;
-        self.next = number + 1;
-        Ok(ticket)
+        self.wait_while(|pipe| pipe.is_window_full() || pipe.is_full())?;
+        self.ensure_session()?; // The session may have expired during the wait.
+        let id = self.next_write_id;
+        let request_id = self.start(RequestKind::Write, id, encoded, Retry::Yes)?;
+        self.next_write_id = id + 1;
+        Ok(request_id)
     }
 
-    /// Starts a query. `local`: the server answers from its own state, which may lag behind.
-    pub fn start_query(&mut self, query: &Query, local: bool) -> Result<Ticket, Error> {
-        let number = self.free_number();
-        let ask = if local { Ask::ReadLocal } else { Ask::Read };
-        self.start(ask, number, &query.encode(), Again::Yes)
+    /// Starts a query. If `local` is true, the server reads its own state, which may be stale.
+    pub fn start_query(&mut self, query: &Query, local: bool) -> Result<RequestId, Error> {
+        let id = self.next_sessionless_id();
+        let kind = if local { RequestKind::ReadLocal } else { RequestKind::Read };
+        self.start(kind, id, &query.encode(), Retry::Yes)
     }
 
-    /// Tells the leader that the lease's holder is alive. The reply is that to `Query::Lease`.
-    pub fn start_keep_alive(&mut self, lease: u64) -> Result<Ticket, Error> {
-        let number = self.free_number();
-        self.start(Ask::KeepAlive, number, &lease.to_le_bytes(), Again::Yes)
+    /// Starts a keep-alive that renews the lease at the leader. The reply has the same format as for `Query::Lease`.
+    pub fn start_keep_alive(&mut self, lease: u64) -> Result<RequestId, Error> {
+        let id = self.next_sessionless_id();
+        self.start(RequestKind::KeepAlive, id, &lease.to_le_bytes(), Retry::Yes)
     }
 
     /// Checks that the connected server is alive, without involving other servers.
-    pub fn start_ping(&mut self) -> Result<Ticket, Error> {
-        let number = self.free_number();
-        self.start(Ask::Ping, number, &[], Again::Yes)
+    pub fn start_ping(&mut self) -> Result<RequestId, Error> {
+        let id = self.next_sessionless_id();
+        self.start(RequestKind::Ping, id, &[], Retry::Yes)
     }
 
     /// Sends the buffered requests.
     pub fn flush(&mut self) -> Result<(), Error> {
-        if let Some(link) = &mut self.link
-            && link.flush().is_err()
+        if let Some(conn) = &mut self.conn
+            && conn.flush().is_err()
         {
-            self.lose_link();
+            self.disconnect();
         }
         let deadline = self.deadline();
-        self.ensure_link(deadline)
+        self.ensure_connected(deadline)
     }
 
-    /// Waits for the replies of a request: see `quorate_protocol::reply` and `responses`.
-    pub fn finish(&mut self, ticket: Ticket) -> Result<Vec<u8>, Error> {
+    /// Waits for a request to complete and returns its encoded replies. See `quorate_protocol::reply` for the format and
+    /// `responses` for parsers.
+    pub fn finish(&mut self, request_id: RequestId) -> Result<Vec<u8>, Error> {
         let deadline = self.deadline();
         loop {
-            if let Some(result) = self.done.remove(&ticket.0) {
+            if let Some(result) = self.completed.remove(&request_id.0) {
                 return result;
             }
-            if !self.outstanding.contains_key(&ticket.0) {
+            if !self.outstanding.contains_key(&request_id.0) {
                 return Err(Error::Protocol("the ticket was finished before"));
             }
             if Instant::now() >= deadline {
-                return Err(self.abandon(ticket));
+                return Err(self.abandon(request_id));
             }
-            self.wait_for_news(deadline)?;
+            self.wait_for_events(deadline)?;
         }
     }
 
-    /// Returns a request that has ended, waiting up to `timeout` for one.
-    pub fn finish_any(&mut self, timeout: Duration) -> Result<Option<Finished>, Error> {
+    /// Returns any completed request, waiting up to `timeout` for one.
+    pub fn finish_any(&mut self, timeout: Duration) -> Result<Option<Completion>, Error> {
         let deadline = Instant::now() + timeout;
-        while self.done.is_empty() && Instant::now() < deadline {
-            self.wait_for_news(deadline)?;
+        while self.completed.is_empty() && Instant::now() < deadline {
+            self.wait_for_events(deadline)?;
         }
-        Ok(self.done.pop_first().map(|(number, result)| (Ticket(number), result)))
+        Ok(self.completed.pop_first().map(|(id, result)| (RequestId(id), result)))
     }
 
-    /// Requests without an answer.
+    /// Returns the number of requests that have no response yet.
     pub fn outstanding(&self) -> usize {
         self.outstanding.len()
     }
 
-    /// The exactly-once session's id; `None` without one.
+    /// Returns the id of the exactly-once session, if one is open.
     pub fn session(&self) -> Option<u64> {
         self.session.as_ref().map(|session| session.id)
     }
 
     /// The number of times that the connection was replaced.
     pub fn reconnects(&self) -> u64 {
-        self.connections.saturating_sub(1)
+        self.connect_count.saturating_sub(1)
     }
 
-    /// Leases that this client kept alive, and of which the leader has since reported the end.
-    pub fn take_gone_leases(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.gone_leases)
+    /// Returns the leases that this client kept alive and that have been reported as expired since the last call.
+    pub fn take_expired_leases(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.expired_leases)
     }
 
-    /// Watches a range from a revision on; revision 0: from now on. The watch continues after reconnections.
-    pub fn watch(&mut self, history: History) -> Result<WatchId, Error> {
-        let number = self.free_number();
-        let ticket = self.start(Ask::Watch, number, &history.encode(), Again::Yes)?;
-        self.watches.open(number, history);
-        let result = self.finish(ticket);
+    /// Watches a key range, starting at the given revision. Revision 0 watches only future changes. The watch resumes after a
+    /// reconnect.
+    pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
+        let id = self.next_sessionless_id();
+        let request_id = self.start(RequestKind::Watch, id, &query.encode(), Retry::Yes)?;
+        self.watches.open(id, query);
+        let result = self.finish(request_id);
         if result.is_err() {
-            self.watches.forget(number);
+            self.watches.remove(id);
         }
-        result.map(|_| WatchId(number))
+        result.map(|_| WatchId(id))
     }
 
     /// After this call the watch delivers no more events.
     pub fn cancel_watch(&mut self, watch: WatchId) -> Result<(), Error> {
         if self.watches.is_live(watch.0) {
-            let number = self.free_number();
-            // The cancellation has no reply of its own. The end of the watch is the answer, and so is a broken connection.
-            let ticket = self.start(Ask::CancelWatch, number, &watch.0.to_le_bytes(), Again::No)?;
-            self.outstanding.remove(&ticket.0);
+            let id = self.next_sessionless_id();
+            // A cancellation has no reply of its own. The server confirms it by ending the watch.
+            let request_id = self.start(RequestKind::CancelWatch, id, &watch.0.to_le_bytes(), Retry::No)?;
+            self.outstanding.remove(&request_id.0);
             let deadline = self.deadline();
             while self.watches.is_live(watch.0) && Instant::now() < deadline {
-                let connections = self.connections;
-                self.wait_for_news(deadline)?;
-                if self.connections != connections {
+                let connect_count = self.connect_count;
+                self.wait_for_events(deadline)?;
+                if self.connect_count != connect_count {
                     return self.cancel_watch(watch); // The new connection has opened the watch again.
                 }
             }
         }
-        self.watches.forget(watch.0);
+        self.watches.remove(watch.0);
         Ok(())
     }
 
-    /// The next changes of a watch; `None`: there were none within `timeout`.
+    /// Returns the next changes of a watch, or `None` if none arrive within `timeout`.
     pub fn next_changes(&mut self, watch: WatchId, timeout: Duration) -> Result<Option<Changes>, Error> {
         let deadline = Instant::now() + timeout;
         loop {
             match self.watches.take(watch.0) {
-                // The watch ended only because this client did not read. It reads now.
-                Some(Err(Error::Door(Fault::WatchTooSlow))) => self.watch_again(watch)?,
+                // The server ended the watch because this client read too slowly. The client has caught up, so reopen the watch.
+                Some(Err(Error::Door(ErrorCode::WatchTooSlow))) => self.reopen_watch(watch)?,
                 Some(result) => return result.map(Some),
                 None => {}
             }
             if Instant::now() >= deadline {
                 return Ok(None);
             }
-            self.wait_for_news(deadline)?;
+            self.wait_for_events(deadline)?;
         }
     }
 
-    fn watch_again(&mut self, watch: WatchId) -> Result<(), Error> {
-        let Some(history) = self.watches.reopen(watch.0) else { return Ok(()) };
-        let ticket = self.start(Ask::Watch, watch.0, &history.encode(), Again::Yes)?;
-        if let Some(sent) = self.outstanding.get_mut(&ticket.0) {
-            sent.abandoned = true;
+    fn reopen_watch(&mut self, watch: WatchId) -> Result<(), Error> {
+        let Some(query) = self.watches.reopen(watch.0) else { return Ok(()) };
+        let request_id = self.start(RequestKind::Watch, watch.0, &query.encode(), Retry::Yes)?;
+        if let Some(pending) = self.outstanding.get_mut(&request_id.0) {
+            pending.abandoned = true;
         }
         Ok(())
     }
 
-    /// Ends the exactly-once session after its pending writes. The server then forgets their results.
+    /// Waits for pending writes, then closes the exactly-once session. The server discards the session's stored results.
     pub fn close_session(&mut self) -> Result<(), Error> {
         self.config.session = None;
         let deadline = self.deadline();
-        while self.outstanding.first_key_value().is_some_and(|(oldest, _)| *oldest < FREE) {
+        while self.outstanding.first_key_value().is_some_and(|(oldest, _)| *oldest < SESSIONLESS_ID_BASE) {
             if Instant::now() >= deadline {
                 return Err(Error::TimedOut(self.config.timeout));
             }
-            self.wait_for_news(deadline)?;
+            self.wait_for_events(deadline)?;
         }
         let Some(session) = self.session.take() else { return Ok(()) };
-        let number = self.free_number();
-        let ticket = self.start(Ask::CloseSession, number, &session.id.to_le_bytes(), Again::No)?;
-        self.finish(ticket).map(|_| ())
+        let id = self.next_sessionless_id();
+        let request_id = self.start(RequestKind::CloseSession, id, &session.id.to_le_bytes(), Retry::No)?;
+        self.finish(request_id).map(|_| ())
     }
 
     /// Gives up on a request that has timed out.
-    pub(super) fn abandon(&mut self, ticket: Ticket) -> Error {
-        if let Some(sent) = self.outstanding.get_mut(&ticket.0) {
-            sent.abandoned = true;
+    pub(super) fn abandon(&mut self, request_id: RequestId) -> Error {
+        if let Some(pending) = self.outstanding.get_mut(&request_id.0) {
+            pending.abandoned = true;
         }
-        self.leave_silent_server();
+        self.disconnect_if_silent();
         Error::TimedOut(self.config.timeout)
     }
 
     /// Whether a request can start without waiting.
-    pub(super) fn has_room(&self) -> bool {
-        self.link.is_some() && !self.is_full() && !self.window_is_full()
+    pub(super) fn has_capacity(&self) -> bool {
+        self.conn.is_some() && !self.is_full() && !self.is_window_full()
     }
 
     pub(super) fn has_output(&self) -> bool {
-        self.link.as_ref().is_some_and(Link::has_output)
+        self.conn.as_ref().is_some_and(Connection::has_output)
     }
 
     pub(super) fn stream(&self) -> Option<&TcpStream> {
-        self.link.as_ref().map(Link::stream)
+        self.conn.as_ref().map(Connection::stream)
     }
 
     /// Sends the buffered requests and handles the frames that were already received.
-    pub(super) fn pump(&mut self) {
-        if self.link.as_mut().is_some_and(|link| link.flush().is_err()) || self.take_frames().is_err() {
-            self.lose_link();
+    pub(super) fn flush_and_process(&mut self) {
+        if self.conn.as_mut().is_some_and(|conn| conn.flush().is_err()) || self.process_frames().is_err() {
+            self.disconnect();
         }
     }
 
     fn is_full(&self) -> bool {
-        self.outstanding.len() >= self.config.outstanding
+        self.outstanding.len() >= self.config.outstanding_max
     }
 
-    /// A slot of the session's window is reused only when its last write has ended.
-    fn window_is_full(&self) -> bool {
+    /// Whether the next write must wait. A slot of the session's window is reused only after its previous write has completed.
+    fn is_window_full(&self) -> bool {
         let oldest = self.outstanding.keys().next();
         self.session
             .as_ref()
             .zip(oldest)
-            .is_some_and(|(session, oldest)| oldest + session.window <= self.next)
+            .is_some_and(|(session, oldest)| oldest + session.window <= self.next_write_id)
     }
 
-    fn wait_while(&mut self, blocked: fn(&Pipe) -> bool) -> Result<(), Error> {
+    fn wait_while(&mut self, is_blocked: fn(&Pipe) -> bool) -> Result<(), Error> {
         let deadline = self.deadline();
-        while blocked(self) {
+        while is_blocked(self) {
             if Instant::now() >= deadline {
-                self.leave_silent_server();
+                self.disconnect_if_silent();
                 return Err(Error::TimedOut(self.config.timeout));
             }
-            self.wait_for_news(deadline)?;
+            self.wait_for_events(deadline)?;
         }
         Ok(())
     }
@@ -329,220 +334,234 @@ impl Pipe {
         Instant::now() + self.config.timeout
     }
 
-    fn free_number(&mut self) -> u64 {
-        self.free += 1;
-        self.free
+    fn next_sessionless_id(&mut self) -> u64 {
+        self.last_sessionless_id += 1;
+        self.last_sessionless_id
     }
 
-    fn start(&mut self, ask: Ask, number: u64, body: &[u8], again: Again) -> Result<Ticket, Error> {
-        let max = self.link.as_ref().map_or(wire::BODY_MAX as usize, |link| link.body_max);
+    fn start(&mut self, kind: RequestKind, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
+        let max = self.conn.as_ref().map_or(wire::BODY_MAX as usize, |conn| conn.body_max);
         if body.len() > max {
             return Err(Error::TooLong { length: body.len(), max });
         }
         self.wait_while(Pipe::is_full)?;
         let deadline = self.deadline();
-        self.ensure_link(deadline)?;
-        let mut frame = Vec::with_capacity(HEAD + body.len());
-        wire::put_frame(&mut frame, ask as u8, number, body);
-        let result = self.link.as_mut().map_or(Ok(()), |link| link.put(&frame));
-        self.outstanding.insert(number, Sent { frame, again, abandoned: false });
+        self.ensure_connected(deadline)?;
+        let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
+        wire::put_frame(&mut frame, kind as u8, id, body);
+        let result = self.conn.as_mut().map_or(Ok(()), |conn| conn.write_frame(&frame));
+        self.outstanding.insert(id, PendingRequest { frame, retry, abandoned: false });
         if result.is_err() {
-            self.lose_link();
+            self.disconnect();
         }
-        Ok(Ticket(number))
+        Ok(RequestId(id))
     }
 
     fn ensure_session(&mut self) -> Result<(), Error> {
-        let (None, Some(wanted)) = (&self.session, self.config.session) else { return Ok(()) };
-        let ttl_ms = u32::try_from(wanted.ttl.as_millis()).unwrap_or(u32::MAX);
-        let open = Open { window: wanted.window, ttl_ms };
+        let (None, Some(requested)) = (&self.session, self.config.session) else { return Ok(()) };
+        let ttl_ms = u32::try_from(requested.ttl.as_millis()).unwrap_or(u32::MAX);
+        let params = OpenSession { window: requested.window, ttl_ms };
         let deadline = self.deadline();
         loop {
-            let number = self.free_number();
-            let ticket = self.start(Ask::OpenSession, number, &open.encode(), Again::No)?;
-            match self.finish(ticket) {
+            let id = self.next_sessionless_id();
+            let request_id = self.start(RequestKind::OpenSession, id, &params.encode(), Retry::No)?;
+            match self.finish(request_id) {
                 Ok(reply) => {
-                    let (id, open) = opened(&reply)?;
-                    self.session = Some(Opened { id, window: u64::from(open.window), ttl_ms: open.ttl_ms });
+                    let (session_id, params) = parse_session_reply(&reply)?;
+                    self.session = Some(ActiveSession {
+                        id: session_id,
+                        window: u64::from(params.window),
+                        ttl_ms: params.ttl_ms,
+                    });
                     return Ok(());
                 }
-                // If the answer was lost, the unused session expires by itself.
+                // The response was lost, so retry. If a session was opened, it expires unused.
                 Err(Error::Unknown) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Sends the buffered requests and handles what arrives, on a new connection if necessary.
-    pub(super) fn wait_for_news(&mut self, deadline: Instant) -> Result<(), Error> {
-        self.ensure_link(deadline)?;
+    /// Reconnects if necessary, sends the buffered requests and handles incoming frames.
+    pub(super) fn wait_for_events(&mut self, deadline: Instant) -> Result<(), Error> {
+        self.ensure_connected(deadline)?;
         if self.exchange(deadline).is_err() {
-            self.lose_link(); // The caller repeats this until its own deadline.
+            self.disconnect(); // The caller repeats this until its own deadline.
         }
         Ok(())
     }
 
     fn exchange(&mut self, deadline: Instant) -> io::Result<()> {
-        let Some(link) = &mut self.link else { return Ok(()) };
-        link.flush()?;
-        if self.take_frames()? > 0 {
+        let Some(conn) = &mut self.conn else { return Ok(()) };
+        conn.flush()?;
+        if self.process_frames()? > 0 {
             return Ok(());
         }
-        if let Some(link) = &mut self.link {
-            link.receive(deadline)?;
+        if let Some(conn) = &mut self.conn {
+            conn.receive(deadline)?;
         }
-        self.take_frames().map(|_| ())
+        self.process_frames().map(|_| ())
     }
 
-    fn take_frames(&mut self) -> io::Result<usize> {
-        let mut taken = 0;
-        while let Some(link) = &mut self.link
-            && let Some((head, body)) = link.next_frame()?
+    fn process_frames(&mut self) -> io::Result<usize> {
+        let mut count = 0;
+        while let Some(conn) = &mut self.conn
+            && let Some((header, body)) = conn.next_frame()?
         {
             let body = body.to_vec();
-            self.on_frame(&head, body);
-            taken += 1;
+            self.on_frame(&header, body);
+            count += 1;
         }
-        Ok(taken)
+        Ok(count)
     }
 
-    fn on_frame(&mut self, head: &wire::Head, body: Vec<u8>) {
+    fn on_frame(&mut self, header: &wire::Header, body: Vec<u8>) {
         let code = || Error::from_code(body.first_chunk().map_or(u16::MAX, |code| u16::from_le_bytes(*code)));
-        match Say::from_byte(head.kind) {
-            Some(Say::Reply | Say::Pong) => {
+        match ResponseKind::from_byte(header.kind) {
+            Some(ResponseKind::Reply | ResponseKind::Pong) => {
                 let mut replies = &body[..];
-                while let Some(reply) = Reply::take(&mut replies) {
-                    self.seen = self.seen.max(reply.revision);
+                while let Some(reply) = Reply::decode(&mut replies) {
+                    self.seen_revision = self.seen_revision.max(reply.revision);
                 }
-                self.watches.on_opened(head.request, &body);
-                self.on_done(head.request, Ok(body));
+                self.watches.on_opened(header.request_id, &body);
+                self.complete(header.request_id, Ok(body));
             }
-            Some(Say::Error) if code() == Error::Door(Fault::Behind) => self.ask_with_quorum(head.request),
-            Some(Say::Error) if self.outstanding.contains_key(&head.request) => {
-                self.on_done(head.request, Err(code()));
+            Some(ResponseKind::Error) if code() == Error::Door(ErrorCode::ServerBehind) => {
+                self.retry_with_quorum(header.request_id)
             }
-            // The error belongs to a watch that was to be opened again.
-            Some(Say::Error) => self.watches.on_ended(head.request, code()),
-            Some(Say::Event) => self.seen = self.seen.max(self.watches.on_event(head.request, &body)),
-            Some(Say::WatchEnded) => {
-                let ended = code();
-                self.on_done(head.request, Err(ended.clone())); // If the watch never opened.
-                self.watches.on_ended(head.request, ended);
+            Some(ResponseKind::Error) if self.outstanding.contains_key(&header.request_id) => {
+                self.complete(header.request_id, Err(code()));
             }
-            Some(Say::LeaseGone) => self.gone_leases.extend(wire::number(&body)),
-            Some(Say::Welcome) | None => {} // Unexpected here.
+            // The attempt to resume a watch failed.
+            Some(ResponseKind::Error) => self.watches.on_ended(header.request_id, code()),
+            Some(ResponseKind::Event) => {
+                self.seen_revision = self.seen_revision.max(self.watches.on_event(header.request_id, &body))
+            }
+            Some(ResponseKind::WatchEnded) => {
+                let error = code();
+                self.complete(header.request_id, Err(error.clone())); // Fails the watch request if it is still pending.
+                self.watches.on_ended(header.request_id, error);
+            }
+            Some(ResponseKind::LeaseExpired) => self.expired_leases.extend(wire::decode_u64(&body)),
+            Some(ResponseKind::Welcome) | None => {} // Unexpected here.
         }
     }
 
-    /// The server's own state is older than what another server has shown. So the query is repeated with a quorum check, whose
-    /// answer cannot be older.
-    fn ask_with_quorum(&mut self, number: u64) {
-        let Some(sent) = self.outstanding.get_mut(&number) else { return };
-        sent.frame[KIND] = Ask::Read as u8;
-        if self.link.as_mut().is_some_and(|link| link.put(&sent.frame).is_err()) {
-            self.lose_link();
+    /// Resends a local read as a linearizable read. Used when the server's state is older than a revision that this client has
+    /// already seen.
+    fn retry_with_quorum(&mut self, id: u64) {
+        let Some(pending) = self.outstanding.get_mut(&id) else { return };
+        pending.frame[KIND_OFFSET] = RequestKind::Read as u8;
+        if self.conn.as_mut().is_some_and(|conn| conn.write_frame(&pending.frame).is_err()) {
+            self.disconnect();
         }
     }
 
-    fn on_done(&mut self, number: u64, result: Result<Vec<u8>, Error>) {
-        let Some(sent) = self.outstanding.remove(&number) else { return };
-        let gone = match &result {
+    fn complete(&mut self, id: u64, result: Result<Vec<u8>, Error>) {
+        let Some(pending) = self.outstanding.remove(&id) else { return };
+        let is_expired = match &result {
             Ok(replies) => {
-                matches!(Reply::take(&mut &replies[..]), Some(r) if r.status == Status::SessionGone)
+                matches!(Reply::decode(&mut &replies[..]), Some(reply) if reply.status == Status::SessionExpired)
             }
-            Err(error) => *error == Error::SessionGone,
+            Err(error) => *error == Error::SessionExpired,
         };
-        let of_session = number < FREE;
-        if gone && of_session && sent.again == Again::Yes {
+        let is_session_write = id < SESSIONLESS_ID_BASE;
+        if is_expired && is_session_write && pending.retry == Retry::Yes {
             self.session = None;
             // The server has forgotten which of the session's other writes it has applied, so a retry could apply one twice.
-            self.outstanding.range_mut(..FREE).for_each(|(_, write)| write.again = Again::No);
+            self.outstanding.range_mut(..SESSIONLESS_ID_BASE).for_each(|(_, write)| write.retry = Retry::No);
         }
-        if !sent.abandoned {
-            let result = if gone && of_session { Err(Error::SessionGone) } else { result };
-            self.done.insert(number, result);
-        }
-    }
-
-    /// A server that has been silent for a whole time-out is frozen or cut off, even if its connection still stands.
-    pub(super) fn leave_silent_server(&mut self) {
-        if self.link.as_ref().is_some_and(|link| link.heard.elapsed() >= self.config.timeout) {
-            self.lose_link();
+        if !pending.abandoned {
+            let result = if is_expired && is_session_write { Err(Error::SessionExpired) } else { result };
+            self.completed.insert(id, result);
         }
     }
 
-    fn lose_link(&mut self) {
-        self.link = None;
-        self.server += 1;
-        // Requests that may not be sent again end with an unknown outcome.
-        let lost: Vec<u64> =
-            self.outstanding.iter().filter(|(_, sent)| sent.again == Again::No).map(|(n, _)| *n).collect();
-        for number in lost {
-            self.on_done(number, Err(Error::Unknown));
+    /// Disconnects if the server has sent nothing for a full timeout. Such a server is hung or partitioned, even if the
+    /// connection is still open.
+    pub(super) fn disconnect_if_silent(&mut self) {
+        if self.conn.as_ref().is_some_and(|conn| conn.last_received.elapsed() >= self.config.timeout) {
+            self.disconnect();
         }
     }
 
-    pub(super) fn ensure_link(&mut self, deadline: Instant) -> Result<(), Error> {
-        if self.link.is_some() {
+    fn disconnect(&mut self) {
+        self.conn = None;
+        self.server_index += 1;
+        // Requests that cannot be retried fail with an unknown outcome.
+        let lost_ids: Vec<u64> = self
+            .outstanding
+            .iter()
+            .filter(|(_, pending)| pending.retry == Retry::No)
+            .map(|(n, _)| *n)
+            .collect();
+        for id in lost_ids {
+            self.complete(id, Err(Error::Unknown));
+        }
+    }
+
+    pub(super) fn ensure_connected(&mut self, deadline: Instant) -> Result<(), Error> {
+        if self.conn.is_some() {
             return Ok(());
         }
-        let began = Instant::now();
-        let mut pause = PAUSE;
-        let mut last = String::from("the list of servers is empty");
+        let started_at = Instant::now();
+        let mut backoff = BACKOFF_MIN;
+        let mut last_error = String::from("the list of servers is empty");
         loop {
             for _ in 0..self.config.servers.len() {
                 match self.try_server() {
-                    Ok(link) => {
-                        self.link = Some(link);
+                    Ok(conn) => {
+                        self.conn = Some(conn);
                         return Ok(());
                     }
                     Err(error) => {
-                        last = error.to_string();
-                        self.server += 1;
+                        last_error = error.to_string();
+                        self.server_index += 1;
                     }
                 }
             }
-            if Instant::now() + pause >= deadline || self.config.servers.is_empty() {
-                let waited = began.elapsed();
-                return Err(Error::Unreachable { servers: self.config.servers.clone(), waited, last });
+            if Instant::now() + backoff >= deadline || self.config.servers.is_empty() {
+                let waited = started_at.elapsed();
+                return Err(Error::Unreachable { servers: self.config.servers.clone(), waited, last_error });
             }
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(PAUSE_MAX);
+            std::thread::sleep(backoff);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Connects to a server, and sends all unanswered requests again.
-    fn try_server(&mut self) -> io::Result<Link> {
-        let server = &self.config.servers[self.server % self.config.servers.len()];
-        let (id, ttl_ms) = self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
-        let hello = Hello { session: id, ttl_ms, seen: self.seen };
+    /// Connects to the current server, resends all pending requests and resumes the watches.
+    fn try_server(&mut self) -> io::Result<Connection> {
+        let server = &self.config.servers[self.server_index % self.config.servers.len()];
+        let (session_id, ttl_ms) =
+            self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
+        let hello = Hello { session: session_id, ttl_ms, last_seen_revision: self.seen_revision };
         let tls = self.config.tls.as_ref().map(|tls| &tls.0);
-        let mut link = Link::connect(server, tls, hello, self.config.connect_timeout)?;
-        self.connections += 1;
-        // In the order of their numbers, so a session's writes arrive in their original order.
-        for sent in self.outstanding.values() {
-            link.put(&sent.frame)?;
+        let mut conn = Connection::connect(server, tls, hello, self.config.connect_timeout)?;
+        self.connect_count += 1;
+        // Resend in id order, so that a session's writes arrive in their original order.
+        for pending in self.outstanding.values() {
+            conn.write_frame(&pending.frame)?;
         }
-        for (number, history) in self.watches.resume() {
-            if !self.outstanding.contains_key(&number) {
+        for (id, query) in self.watches.resume() {
+            if !self.outstanding.contains_key(&id) {
                 let mut frame = Vec::new();
-                wire::put_frame(&mut frame, Ask::Watch as u8, number, &history.encode());
-                link.put(&frame)?;
+                wire::put_frame(&mut frame, RequestKind::Watch as u8, id, &query.encode());
+                conn.write_frame(&frame)?;
             }
         }
-        link.flush()?;
-        Ok(link)
+        conn.flush()?;
+        Ok(conn)
     }
 }
 
-fn opened(mut reply: &[u8]) -> Result<(u64, Open), Error> {
-    let strange = Error::Protocol("a session's opening without its id");
-    let reply = Reply::take(&mut reply).ok_or(strange.clone())?;
+fn parse_session_reply(mut reply: &[u8]) -> Result<(u64, OpenSession), Error> {
+    let malformed = Error::Protocol("a session's opening without its id");
+    let reply = Reply::decode(&mut reply).ok_or(malformed.clone())?;
     if reply.status != Status::Ok {
-        return Err(Error::Refused(reply.status));
+        return Err(Error::Rejected(reply.status));
     }
-    let (id, open) = reply.body.split_first_chunk::<8>().ok_or(strange.clone())?;
-    Ok((u64::from_le_bytes(*id), Open::decode(open).ok_or(strange)?))
+    let (id, params) = reply.body.split_first_chunk::<8>().ok_or(malformed.clone())?;
+    Ok((u64::from_le_bytes(*id), OpenSession::decode(params).ok_or(malformed)?))
 }
 
 #[cfg(test)]
@@ -552,11 +571,12 @@ mod tests {
     #[test]
     fn writes_of_an_expired_session_are_not_resent() {
         let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
-        for number in [1, 2] {
-            pipe.outstanding.insert(number, Sent { frame: Vec::new(), again: Again::Yes, abandoned: false });
+        for id in [1, 2] {
+            pipe.outstanding
+                .insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, abandoned: false });
         }
-        pipe.on_done(1, Err(Error::SessionGone));
-        pipe.lose_link();
-        assert_eq!(pipe.done.get(&2), Some(&Err(Error::Unknown)));
+        pipe.complete(1, Err(Error::SessionExpired));
+        pipe.disconnect();
+        assert_eq!(pipe.completed.get(&2), Some(&Err(Error::Unknown)));
     }
 }

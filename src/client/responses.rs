@@ -1,7 +1,7 @@
 //! Parses replies into owned values.
 
 use quorate_protocol::ops::reply_flag as flags;
-use quorate_protocol::ops::{Found, Op, RECORD, Record, Step, Txn};
+use quorate_protocol::ops::{Op, RECORD_HEADER_BYTES, RangeResult, Record, Step, Txn};
 use quorate_protocol::reply::{Reply, Status};
 
 use super::error::Error;
@@ -11,22 +11,23 @@ use super::error::Error;
 pub struct Kv {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
-    /// The revisions of the last put, and of the key's creation.
+    /// The revision of the last put.
     pub modified: u64,
+    /// The revision at which the key was created.
     pub created: u64,
     /// The number of puts since the key was created.
     pub version: u64,
-    /// 0: none.
+    /// The id of the attached lease, or 0 if there is none.
     pub lease: u64,
 }
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// `before` is the key before the put, if that was requested and the key existed.
+    /// `previous` is the key before the put, if that was requested and the key existed.
     Put {
         revision: u64,
-        before: Option<Kv>,
+        previous: Option<Kv>,
     },
     Deleted(Deleted),
     Ranged(Ranged),
@@ -45,7 +46,7 @@ pub enum Outcome {
     },
     Compacted,
     /// The operation changed nothing; others in the same frame may have.
-    Refused(Status),
+    Rejected(Status),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,32 +54,32 @@ pub struct Deleted {
     pub revision: u64,
     pub count: u64,
     /// The deleted keys, if requested.
-    pub before: Vec<Kv>,
+    pub previous: Vec<Kv>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranged {
-    /// The store's revision when it answered.
+    /// The store's revision at the time of the read.
     pub revision: u64,
     /// The number of keys in the range, if that was requested or the limit was not reached.
     pub count: u64,
     pub kvs: Vec<Kv>,
     /// The range has more keys than the limit.
     pub more: bool,
-    /// The server has read only a part of the range: continue at this key.
+    /// The key at which to continue, if the server read only part of the range.
     pub next: Option<Vec<u8>>,
 }
 
-/// A lease as the server knows it.
+/// The state of a lease, as reported by the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     pub lease: u64,
     pub granted_s: u64,
-    pub left_ms: u64,
+    pub remaining_ms: u64,
     pub keys: Vec<Vec<u8>>,
 }
 
-/// Totals of the whole store.
+/// Statistics for the whole store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     pub revision: u64,
@@ -89,133 +90,141 @@ pub struct Totals {
     pub leases: u64,
 }
 
-const STRANGE: Error = Error::Protocol("a reply of another shape");
+const MALFORMED_REPLY: Error = Error::Protocol("a reply of another shape");
 
 impl From<Record<'_>> for Kv {
     fn from(record: Record<'_>) -> Kv {
         Kv {
             key: record.key.to_vec(),
             value: record.value.to_vec(),
-            modified: record.modified,
-            created: record.create,
+            modified: record.mod_revision,
+            created: record.create_revision,
             version: record.version,
             lease: record.lease,
         }
     }
 }
 
-/// The only reply to a query.
-pub fn one(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
-    let reply = Reply::take(&mut bytes).ok_or(STRANGE)?;
-    if reply.status == Status::Ok { Ok(reply) } else { Err(Error::Refused(reply.status)) }
+/// Parses the single reply to a query. A status other than `Ok` becomes an error.
+pub fn parse_single(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
+    let reply = Reply::decode(&mut bytes).ok_or(MALFORMED_REPLY)?;
+    if reply.status == Status::Ok { Ok(reply) } else { Err(Error::Rejected(reply.status)) }
 }
 
-/// The replies to a command's operations. The operations determine the replies' formats.
-pub fn outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
+/// Parses the replies to a command. Each operation in `ops` determines the format of its reply.
+pub fn parse_outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
     let input = &mut bytes;
-    let first = Reply::take(&mut &input[..]).ok_or(STRANGE)?;
-    let outcomes: Result<Vec<Outcome>, Error> = ops.iter().map(|op| outcome(op, input)).collect();
+    let first = Reply::decode(&mut &input[..]).ok_or(MALFORMED_REPLY)?;
+    let outcomes: Result<Vec<Outcome>, Error> = ops.iter().map(|op| parse_outcome(op, input)).collect();
     match outcomes {
-        // One refusal for the whole frame, due to its session or its format.
-        Err(_) if first.status != Status::Ok => Err(Error::Refused(first.status)),
+        // A session or format error rejects the whole frame with a single reply.
+        Err(_) if first.status != Status::Ok => Err(Error::Rejected(first.status)),
         other => other,
     }
 }
 
-fn outcome(op: &Op, input: &mut &[u8]) -> Result<Outcome, Error> {
-    let reply = Reply::take(input).ok_or(STRANGE)?;
+fn parse_outcome(op: &Op, input: &mut &[u8]) -> Result<Outcome, Error> {
+    let reply = Reply::decode(input).ok_or(MALFORMED_REPLY)?;
     if reply.status != Status::Ok {
-        return Ok(Outcome::Refused(reply.status));
+        return Ok(Outcome::Rejected(reply.status));
     }
     let body = reply.body;
     Ok(match op {
-        Op::Put(_) => put(&reply),
-        Op::Delete(_) => Outcome::Deleted(deleted(&reply)?),
-        Op::Txn(ask) => txn(ask, 0, &reply)?,
-        Op::Grant(_) => Outcome::Granted { lease: word(body, 0)?, ttl_s: word(body, 8)? },
-        Op::Revoke { .. } => Outcome::Revoked { deleted: word(body, 0)? },
+        Op::Put(_) => parse_put(&reply),
+        Op::Delete(_) => Outcome::Deleted(parse_delete(&reply)?),
+        Op::Txn(request) => parse_txn(request, 0, &reply)?,
+        Op::Grant(_) => Outcome::Granted { lease: read_u64(body, 0)?, ttl_s: read_u64(body, 8)? },
+        Op::Revoke { .. } => Outcome::Revoked { deleted: read_u64(body, 0)? },
         Op::Compact { .. } => Outcome::Compacted,
     })
 }
 
-fn put(reply: &Reply<'_>) -> Outcome {
-    Outcome::Put { revision: reply.revision, before: Record::all(reply.body).next().map(Kv::from) }
+fn parse_put(reply: &Reply<'_>) -> Outcome {
+    Outcome::Put { revision: reply.revision, previous: Record::decode_all(reply.body).next().map(Kv::from) }
 }
 
-fn deleted(reply: &Reply<'_>) -> Result<Deleted, Error> {
-    let count = word(reply.body, 0)?;
-    let before = Record::all(&reply.body[8..]).map(Kv::from).collect();
-    Ok(Deleted { revision: reply.revision, count, before })
+fn parse_delete(reply: &Reply<'_>) -> Result<Deleted, Error> {
+    let count = read_u64(reply.body, 0)?;
+    let previous = Record::decode_all(&reply.body[8..]).map(Kv::from).collect();
+    Ok(Deleted { revision: reply.revision, count, previous })
 }
 
-pub fn ranged(reply: &Reply<'_>) -> Result<Ranged, Error> {
-    let found = Found::open(reply.body).ok_or(STRANGE)?;
-    let kvs: Vec<Kv> = Record::all(found.bytes).map(Kv::from).collect();
-    if kvs.len() != found.records as usize || found.bytes.len() < kvs.len() * RECORD {
-        return Err(STRANGE);
+pub fn parse_range(reply: &Reply<'_>) -> Result<Ranged, Error> {
+    let result = RangeResult::parse(reply.body).ok_or(MALFORMED_REPLY)?;
+    let kvs: Vec<Kv> = Record::decode_all(result.bytes).map(Kv::from).collect();
+    if kvs.len() != result.record_count as usize || result.bytes.len() < kvs.len() * RECORD_HEADER_BYTES {
+        return Err(MALFORMED_REPLY);
     }
-    let partial = reply.flags & flags::PARTIAL != 0;
+    let is_partial = reply.flags & flags::PARTIAL != 0;
     Ok(Ranged {
         revision: reply.revision,
-        count: found.count,
+        count: result.count,
         kvs,
         more: reply.flags & flags::MORE != 0,
-        next: partial.then(|| found.next.to_vec()),
+        next: is_partial.then(|| result.next_key.to_vec()),
     })
 }
 
-fn txn(ask: &Txn, node: usize, reply: &Reply<'_>) -> Result<Outcome, Error> {
+fn parse_txn(request: &Txn, node: usize, reply: &Reply<'_>) -> Result<Outcome, Error> {
     let succeeded = reply.flags & flags::SUCCEEDED != 0;
-    let node = ask.nodes.get(node).ok_or(STRANGE)?;
+    let node = request.nodes.get(node).ok_or(MALFORMED_REPLY)?;
     let mut input = reply.body;
     let mut steps = Vec::new();
     for step in if succeeded { &node.then } else { &node.otherwise } {
-        let reply = Reply::take(&mut input).ok_or(STRANGE)?;
+        let reply = Reply::decode(&mut input).ok_or(MALFORMED_REPLY)?;
         steps.push(match step {
-            _ if reply.status != Status::Ok => Outcome::Refused(reply.status),
-            Step::Put(_) => put(&reply),
-            Step::Delete(_) => Outcome::Deleted(deleted(&reply)?),
-            Step::Range(_) => Outcome::Ranged(ranged(&reply)?),
-            Step::Node(next) => txn(ask, *next as usize, &reply)?,
+            _ if reply.status != Status::Ok => Outcome::Rejected(reply.status),
+            Step::Put(_) => parse_put(&reply),
+            Step::Delete(_) => Outcome::Deleted(parse_delete(&reply)?),
+            Step::Range(_) => Outcome::Ranged(parse_range(&reply)?),
+            Step::Node(next) => parse_txn(request, *next as usize, &reply)?,
         });
     }
     Ok(Outcome::Txn { revision: reply.revision, succeeded, steps })
 }
 
-/// A lease, and the key at which the list of its keys continues.
-pub fn lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
+/// Parses a lease. If its key list is incomplete, also returns the key at which to continue.
+pub fn parse_lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
     let body = reply.body;
-    let tail = body.get(32..).ok_or(STRANGE)?;
-    let next = (word(body, 24)? >> 32) as usize;
+    let tail = body.get(32..).ok_or(MALFORMED_REPLY)?;
+    let next = (read_u64(body, 24)? >> 32) as usize;
     let (records, next) =
-        tail.split_at_checked(tail.len().checked_sub(next).ok_or(STRANGE)?).ok_or(STRANGE)?;
-    let keys = Record::all(records).map(|record| record.key.to_vec()).collect();
-    let lease = Lease { lease: word(body, 0)?, granted_s: word(body, 8)?, left_ms: word(body, 16)?, keys };
+        tail.split_at_checked(tail.len().checked_sub(next).ok_or(MALFORMED_REPLY)?).ok_or(MALFORMED_REPLY)?;
+    let keys = Record::decode_all(records).map(|record| record.key.to_vec()).collect();
+    let lease = Lease {
+        lease: read_u64(body, 0)?,
+        granted_s: read_u64(body, 8)?,
+        remaining_ms: read_u64(body, 16)?,
+        keys,
+    };
     Ok((lease, (!next.is_empty()).then(|| next.to_vec())))
 }
 
-/// Leases, and the id after which the list continues.
-pub fn leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error> {
-    let words = reply.body.get(8..).ok_or(STRANGE)?; // The first word is the total number of leases.
-    let (words, []) = words.as_chunks::<8>() else { return Err(STRANGE) };
+/// Parses a page of lease ids. If the list is incomplete, also returns the id after which to continue.
+pub fn parse_leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error> {
+    let words = reply.body.get(8..).ok_or(MALFORMED_REPLY)?; // The first word is the total number of leases.
+    let (words, []) = words.as_chunks::<8>() else { return Err(MALFORMED_REPLY) };
     let leases: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let partial = reply.flags & flags::PARTIAL != 0;
+    let is_partial = reply.flags & flags::PARTIAL != 0;
     let last = leases.last().copied();
-    Ok((leases, if partial { last } else { None }))
+    Ok((leases, if is_partial { last } else { None }))
 }
 
-pub fn totals(reply: &Reply<'_>) -> Result<Totals, Error> {
+pub fn parse_totals(reply: &Reply<'_>) -> Result<Totals, Error> {
     let body = reply.body;
     Ok(Totals {
         revision: reply.revision,
-        compacted: word(body, 0)?,
-        keys: word(body, 8)?,
-        history_bytes: word(body, 16)?,
-        history_budget: word(body, 24)?,
-        leases: word(body, 32)?,
+        compacted: read_u64(body, 0)?,
+        keys: read_u64(body, 8)?,
+        history_bytes: read_u64(body, 16)?,
+        history_budget: read_u64(body, 24)?,
+        leases: read_u64(body, 32)?,
     })
 }
 
-fn word(body: &[u8], at: usize) -> Result<u64, Error> {
-    body.get(at..at + 8).and_then(|word| word.try_into().ok()).map(u64::from_le_bytes).ok_or(STRANGE)
+fn read_u64(body: &[u8], offset: usize) -> Result<u64, Error> {
+    body.get(offset..offset + 8)
+        .and_then(|word| word.try_into().ok())
+        .map(u64::from_le_bytes)
+        .ok_or(MALFORMED_REPLY)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::ops::{self, Group, History, Record};
+use quorate_protocol::ops::{self, EventGroup, HistoryQuery, Record};
 use quorate_protocol::reply::Reply;
 
 use super::error::Error;
@@ -22,128 +22,136 @@ pub struct Changes {
 /// The change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The key after a put; after a deletion only its name and the revision.
-    pub now: Kv,
+    /// The key-value pair after a put. For a deletion, only the key and the revision are set.
+    pub current: Kv,
     pub deleted: bool,
     /// The previous value, if that was requested and the key existed.
-    pub before: Option<Kv>,
+    pub previous: Option<Kv>,
 }
 
 #[derive(Default)]
 pub(super) struct Watches(BTreeMap<u64, Watch>);
 
 struct Watch {
-    history: History,
-    /// The last revision received, and the number of its changes.
-    last: u64,
-    of_last: usize,
-    /// Changes of `last` that arrive again after a reconnection, and are skipped.
-    repeated: usize,
-    came: VecDeque<Changes>,
-    ended: Option<Error>,
+    query: HistoryQuery,
+    /// The last revision received.
+    last_revision: u64,
+    /// The number of changes received for `last_revision`.
+    last_change_count: usize,
+    /// The number of changes of `last_revision` that the server will resend after a reconnect.
+    duplicates_to_skip: usize,
+    received: VecDeque<Changes>,
+    error: Option<Error>,
 }
 
 impl Watches {
-    pub(super) fn open(&mut self, number: u64, history: History) {
-        let watch = Watch { history, last: 0, of_last: 0, repeated: 0, came: VecDeque::new(), ended: None };
-        self.0.insert(number, watch);
+    pub(super) fn open(&mut self, id: u64, query: HistoryQuery) {
+        let watch = Watch {
+            query,
+            last_revision: 0,
+            last_change_count: 0,
+            duplicates_to_skip: 0,
+            received: VecDeque::new(),
+            error: None,
+        };
+        self.0.insert(id, watch);
     }
 
-    pub(super) fn forget(&mut self, number: u64) {
-        self.0.remove(&number);
+    pub(super) fn remove(&mut self, id: u64) {
+        self.0.remove(&id);
     }
 
-    pub(super) fn is_live(&self, number: u64) -> bool {
-        self.0.get(&number).is_some_and(|watch| watch.ended.is_none())
+    pub(super) fn is_live(&self, id: u64) -> bool {
+        self.0.get(&id).is_some_and(|watch| watch.error.is_none())
     }
 
-    /// `None`: there are no changes yet.
-    pub(super) fn take(&mut self, number: u64) -> Option<Result<Changes, Error>> {
-        let Some(watch) = self.0.get_mut(&number) else {
+    /// Returns the oldest buffered changes, or else the error that ended the watch. Returns `None` if there is neither.
+    pub(super) fn take(&mut self, id: u64) -> Option<Result<Changes, Error>> {
+        let Some(watch) = self.0.get_mut(&id) else {
             return Some(Err(Error::Protocol("the watch was cancelled before")));
         };
-        watch.came.pop_front().map(Ok).or_else(|| watch.ended.clone().map(Err))
+        watch.received.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
     }
 
-    /// The server reports the revision from which it watches.
-    pub(super) fn on_opened(&mut self, number: u64, mut reply: &[u8]) {
-        if let Some(watch) = self.0.get_mut(&number)
-            && let Some(reply) = Reply::take(&mut reply)
-            && watch.history.revision == 0
+    /// Records the start revision that the server chose for a watch from revision 0, so that a reconnect misses no changes.
+    pub(super) fn on_opened(&mut self, id: u64, mut reply: &[u8]) {
+        if let Some(watch) = self.0.get_mut(&id)
+            && let Some(reply) = Reply::decode(&mut reply)
+            && watch.query.revision == 0
         {
-            watch.history.revision = reply.revision;
+            watch.query.revision = reply.revision;
         }
     }
 
-    /// Returns the last revision of the event.
-    pub(super) fn on_event(&mut self, number: u64, groups: &[u8]) -> u64 {
-        let Some(watch) = self.0.get_mut(&number) else { return 0 };
-        for group in Group::all(groups) {
+    /// Buffers the changes of an event. Returns the last revision that the watch has received.
+    pub(super) fn on_event(&mut self, id: u64, groups: &[u8]) -> u64 {
+        let Some(watch) = self.0.get_mut(&id) else { return 0 };
+        for group in EventGroup::decode_all(groups) {
             watch.on_group(&group);
         }
-        watch.last
+        watch.last_revision
     }
 
-    /// The watch can be opened again later: the received changes tell where to continue.
-    pub(super) fn on_ended(&mut self, number: u64, error: Error) {
-        if let Some(watch) = self.0.get_mut(&number) {
-            watch.ended = Some(error);
+    /// Marks a watch as ended. The watch keeps its position, so that it can be reopened.
+    pub(super) fn on_ended(&mut self, id: u64, error: Error) {
+        if let Some(watch) = self.0.get_mut(&id) {
+            watch.error = Some(error);
         }
     }
 
-    /// The watches to open again on a new connection, each from its last revision.
-    pub(super) fn resume(&mut self) -> Vec<(u64, History)> {
-        let live = self.0.iter_mut().filter(|(_, watch)| watch.ended.is_none());
-        live.map(|(number, watch)| (*number, watch.resume())).collect()
+    /// Returns the queries that resume all live watches on a new connection.
+    pub(super) fn resume(&mut self) -> Vec<(u64, HistoryQuery)> {
+        let live = self.0.iter_mut().filter(|(_, watch)| watch.error.is_none());
+        live.map(|(id, watch)| (*id, watch.resume())).collect()
     }
 
-    /// The same for one watch that has ended.
-    pub(super) fn reopen(&mut self, number: u64) -> Option<History> {
-        let watch = self.0.get_mut(&number)?;
-        watch.ended = None;
+    /// Clears the error of an ended watch and returns the query that resumes it.
+    pub(super) fn reopen(&mut self, id: u64) -> Option<HistoryQuery> {
+        let watch = self.0.get_mut(&id)?;
+        watch.error = None;
         Some(watch.resume())
     }
 }
 
 impl Watch {
-    /// Continues at the last revision received.
-    fn resume(&mut self) -> History {
-        let mut history = self.history.clone();
-        if self.last > 0 {
+    /// Returns the query that resumes the watch at the last revision received.
+    fn resume(&mut self) -> HistoryQuery {
+        let mut query = self.query.clone();
+        if self.last_revision > 0 {
             // Some changes of this revision may be missing. It is requested again, and the known changes are skipped.
-            history.revision = self.last;
-            self.repeated = self.of_last;
+            query.revision = self.last_revision;
+            self.duplicates_to_skip = self.last_change_count;
         }
-        history
+        query
     }
 
-    fn on_group(&mut self, group: &Group<'_>) {
-        let mut changes = changes(group.bytes);
-        if group.revision != self.last {
-            (self.last, self.of_last, self.repeated) = (group.revision, 0, 0);
+    fn on_group(&mut self, group: &EventGroup<'_>) {
+        let mut changes = parse_changes(group.bytes);
+        if group.revision != self.last_revision {
+            (self.last_revision, self.last_change_count, self.duplicates_to_skip) = (group.revision, 0, 0);
         }
-        let again = self.repeated.min(changes.len());
-        self.repeated -= again;
-        changes.drain(..again);
-        self.of_last += changes.len();
+        let duplicates = self.duplicates_to_skip.min(changes.len());
+        self.duplicates_to_skip -= duplicates;
+        changes.drain(..duplicates);
+        self.last_change_count += changes.len();
         if changes.is_empty() {
             return;
         }
-        match self.came.back_mut() {
+        match self.received.back_mut() {
             // More changes of the same revision.
             Some(last) if last.revision == group.revision => last.changes.extend(changes),
-            _ => self.came.push_back(Changes { revision: group.revision, changes }),
+            _ => self.received.push_back(Changes { revision: group.revision, changes }),
         }
     }
 }
 
-fn changes(bytes: &[u8]) -> Vec<Change> {
+fn parse_changes(bytes: &[u8]) -> Vec<Change> {
     let mut changes: Vec<Change> = Vec::new();
-    for record in Record::all(bytes) {
+    for record in Record::decode_all(bytes) {
         let kv = Kv::from(record);
         match changes.last_mut() {
-            Some(change) if record.flags & ops::BEFORE != 0 => change.before = Some(kv),
-            _ => changes.push(Change { now: kv, deleted: record.is_deletion(), before: None }),
+            Some(change) if record.flags & ops::PREV_KV != 0 => change.previous = Some(kv),
+            _ => changes.push(Change { current: kv, deleted: record.is_deletion(), previous: None }),
         }
     }
     changes

@@ -1,4 +1,4 @@
-//! The thread that drives the [`Pipe`] of an async client.
+//! The background thread that runs the [`Pipe`] of an async client.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Write};
@@ -8,28 +8,28 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
-use quorate_protocol::ops::History;
+use quorate_protocol::ops::HistoryQuery;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::calls::Request;
-use crate::{Changes, Config, Error, Pipe, Ticket, WatchId};
+use crate::{Changes, Config, Error, Pipe, RequestId, WatchId};
 
 /// The pause after an attempt to reconnect has failed.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-type Reply<T> = oneshot::Sender<Result<T, Error>>;
+type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 
 pub(crate) enum Command {
-    Request(Request, Reply<Vec<u8>>),
-    Watch(History, Reply<WatchId>),
-    Changes(WatchId, Reply<Changes>),
+    Request(Request, ReplySender<Vec<u8>>),
+    Watch(HistoryQuery, ReplySender<WatchId>),
+    Changes(WatchId, ReplySender<Changes>),
     Cancel(WatchId),
 }
 
 /// Sends commands to the thread. Dropping it ends the thread.
 pub(crate) struct Handle {
     commands: mpsc::Sender<(Instant, Command)>,
-    wake: UnixStream,
+    wake_writer: UnixStream,
     /// A wake-up is pending, so further commands need no system call.
     woken: Arc<AtomicBool>,
 }
@@ -37,13 +37,13 @@ pub(crate) struct Handle {
 impl Handle {
     pub fn send(&self, command: Command) {
         if self.commands.send((Instant::now(), command)).is_ok() && !self.woken.swap(true, Ordering::SeqCst) {
-            let _ = (&self.wake).write_all(&[0]); // Fails only if the thread has ended, which the reply reports.
+            let _ = (&self.wake_writer).write_all(&[0]); // Fails only if the thread has exited, which cancels the reply channel.
         }
     }
 
     pub fn submit<T>(
         &self,
-        command: impl FnOnce(Reply<T>) -> Command,
+        command: impl FnOnce(ReplySender<T>) -> Command,
     ) -> oneshot::Receiver<Result<T, Error>> {
         let (reply, result) = oneshot::channel();
         self.send(command(reply));
@@ -59,11 +59,11 @@ impl From<oneshot::Canceled> for Error {
 
 /// Starts the thread and waits until it has connected.
 pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
-    let failed = |why: io::Error| Error::Thread(why.to_string());
-    let (wake, wakeups) = UnixStream::pair().map_err(failed)?;
+    let thread_error = |error: io::Error| Error::Thread(error.to_string());
+    let (wake_writer, wake_reader) = UnixStream::pair().map_err(thread_error)?;
     let (sender, commands) = mpsc::channel();
     let woken = Arc::new(AtomicBool::new(false));
-    let handle = Handle { commands: sender, wake, woken: woken.clone() };
+    let handle = Handle { commands: sender, wake_writer, woken: woken.clone() };
     let (reply, connected) = oneshot::channel();
     let timeout = config.timeout;
     let run = move || match Pipe::connect(config) {
@@ -71,10 +71,11 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
         Ok(pipe) => {
             let _ = reply.send(Ok(()));
             let (queued, replies, deadlines, watchers) = Default::default();
-            Worker { pipe, timeout, commands, wakeups, woken, queued, replies, deadlines, watchers }.run();
+            Worker { pipe, timeout, commands, wake_reader, woken, queued, replies, deadlines, watchers }
+                .run();
         }
     };
-    std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(failed)?;
+    std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(thread_error)?;
     connected.await?.map(|()| handle)
 }
 
@@ -82,43 +83,44 @@ struct Worker {
     pipe: Pipe,
     timeout: Duration,
     commands: mpsc::Receiver<(Instant, Command)>,
-    wakeups: UnixStream,
+    wake_reader: UnixStream,
     woken: Arc<AtomicBool>,
-    /// Requests that wait for a connection or for room in the pipe, with their deadlines.
-    queued: VecDeque<(Instant, Request, Reply<Vec<u8>>)>,
-    replies: BTreeMap<Ticket, Reply<Vec<u8>>>,
+    /// Requests that wait for a connection or for capacity in the pipe, with their deadlines.
+    queued: VecDeque<(Instant, Request, ReplySender<Vec<u8>>)>,
+    replies: BTreeMap<RequestId, ReplySender<Vec<u8>>>,
     /// The deadlines of started requests, earliest first.
-    deadlines: VecDeque<(Instant, Ticket)>,
-    watchers: BTreeMap<WatchId, Reply<Changes>>,
+    deadlines: VecDeque<(Instant, RequestId)>,
+    watchers: BTreeMap<WatchId, ReplySender<Changes>>,
 }
 
 impl Worker {
     fn run(mut self) {
-        while self.take_commands() {
-            let connected = self.pipe.ensure_link(Instant::now());
+        while self.process_commands() {
+            let connected = self.pipe.ensure_connected(Instant::now());
             self.start_queued(&connected);
-            self.pipe.pump();
+            self.pipe.flush_and_process();
             self.deliver();
             self.wait();
         }
     }
 
     /// Returns false once the handle has been dropped.
-    fn take_commands(&mut self) -> bool {
+    fn process_commands(&mut self) -> bool {
+        // Clear the flag before draining the queue, so that a command sent after the drain triggers another wake-up.
         self.woken.swap(false, Ordering::SeqCst);
         loop {
             match self.commands.try_recv() {
-                Ok((at, Command::Request(request, reply))) => {
-                    self.queued.push_back((at + self.timeout, request, reply))
+                Ok((submitted_at, Command::Request(request, reply))) => {
+                    self.queued.push_back((submitted_at + self.timeout, request, reply))
                 }
-                Ok((_, Command::Watch(history, reply))) => {
-                    if let Err(Ok(unwanted)) = reply.send(self.pipe.watch(history)) {
-                        self.cancel(unwanted);
+                Ok((_, Command::Watch(query, reply))) => {
+                    if let Err(Ok(orphaned)) = reply.send(self.pipe.watch(query)) {
+                        self.cancel(orphaned);
                     }
                 }
                 Ok((_, Command::Changes(watch, reply))) => drop(self.watchers.insert(watch, reply)),
                 Ok((_, Command::Cancel(watch))) => self.cancel(watch),
-                Err(why) => return why == mpsc::TryRecvError::Empty,
+                Err(error) => return error == mpsc::TryRecvError::Empty,
             }
         }
     }
@@ -129,23 +131,23 @@ impl Worker {
         if self.pipe.stream().is_some() {
             let _ = self.pipe.cancel_watch(watch);
         }
-        self.pipe.watches.forget(watch.0);
+        self.pipe.watches.remove(watch.0);
     }
 
     fn start_queued(&mut self, connected: &Result<(), Error>) {
         let now = Instant::now();
-        while self.queued.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_room()) {
+        while self.queued.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity()) {
             let (deadline, request, reply) = self.queued.pop_front().expect("the queue has a front");
-            let started = if deadline > now {
+            let result = if deadline > now {
                 request.start(&mut self.pipe)
             } else {
-                self.pipe.leave_silent_server();
+                self.pipe.disconnect_if_silent();
                 Err(connected.clone().err().unwrap_or(Error::TimedOut(self.timeout)))
             };
-            match started {
-                Ok(ticket) => {
-                    self.replies.insert(ticket, reply);
-                    self.deadlines.push_back((deadline, ticket));
+            match result {
+                Ok(request_id) => {
+                    self.replies.insert(request_id, reply);
+                    self.deadlines.push_back((deadline, request_id));
                 }
                 Err(error) => drop(reply.send(Err(error))),
             }
@@ -160,18 +162,18 @@ impl Worker {
                 None => drop(self.watchers.insert(watch, reply)),
             }
         }
-        while let Ok(Some((ticket, result))) = self.pipe.finish_any(Duration::ZERO) {
-            if let Some(reply) = self.replies.remove(&ticket) {
+        while let Ok(Some((request_id, result))) = self.pipe.finish_any(Duration::ZERO) {
+            if let Some(reply) = self.replies.remove(&request_id) {
                 let _ = reply.send(result);
             }
         }
         let now = Instant::now();
-        while let Some(&(deadline, ticket)) = self.deadlines.front()
-            && (deadline <= now || !self.replies.contains_key(&ticket))
+        while let Some(&(deadline, request_id)) = self.deadlines.front()
+            && (deadline <= now || !self.replies.contains_key(&request_id))
         {
             self.deadlines.pop_front();
-            if let Some(reply) = self.replies.remove(&ticket) {
-                let _ = reply.send(Err(self.pipe.abandon(ticket)));
+            if let Some(reply) = self.replies.remove(&request_id) {
+                let _ = reply.send(Err(self.pipe.abandon(request_id)));
             }
         }
     }
@@ -180,24 +182,24 @@ impl Worker {
     fn wait(&mut self) {
         let deadline =
             self.deadlines.front().map(|first| first.0).or(self.queued.front().map(|first| first.0));
-        let pause = match self.pipe.stream() {
-            None => Some(RETRY),
-            Some(_) if self.pipe.has_output() || !self.queued.is_empty() && self.pipe.has_room() => {
+        let timeout = match self.pipe.stream() {
+            None => Some(RETRY_DELAY),
+            Some(_) if self.pipe.has_output() || !self.queued.is_empty() && self.pipe.has_capacity() => {
                 Some(Duration::ZERO)
             }
             Some(_) => deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
         };
-        let mut sources = vec![PollFd::new(&self.wakeups, PollFlags::IN)];
+        let mut sources = vec![PollFd::new(&self.wake_reader, PollFlags::IN)];
         sources.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));
-        // After an interruption no source is ready, and the loop comes back here.
-        let _ = poll(&mut sources, pause.and_then(|pause| Timespec::try_from(pause).ok()).as_ref());
+        // If `poll` is interrupted, no descriptor is ready and the main loop calls `wait` again.
+        let _ = poll(&mut sources, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
         let [woken, readable] =
-            [0, 1].map(|nth| sources.get(nth).is_some_and(|source| !source.revents().is_empty()));
+            [0, 1].map(|index| sources.get(index).is_some_and(|source| !source.revents().is_empty()));
         if woken {
-            let _ = self.wakeups.read(&mut [0; 64]);
+            let _ = self.wake_reader.read(&mut [0; 64]);
         }
         if readable {
-            let _ = self.pipe.wait_for_news(Instant::now()); // Fails only without a connection.
+            let _ = self.pipe.wait_for_events(Instant::now()); // Fails only without a connection.
         }
     }
 }

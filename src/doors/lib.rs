@@ -1,10 +1,10 @@
-//! The list of all doors. The pipeline reaches each protocol through this crate and names none of them.
+//! The list of all doors. The pipeline reaches every protocol through this crate and depends on none of them directly.
 //!
-//! Begin with [`Doors`], the doors of one edge lane, and [`Servers`], their parts for the whole node. The crate re-exports the
-//! interface that doors implement (`quorate-door`) and each door's own crate.
+//! Start with [`Doors`], the doors of one edge, and [`Servers`], their node-wide parts. The crate re-exports the interface that
+//! doors implement (`quorate-door`) and each door's own crate.
 
 #[macro_use]
-mod lanes;
+mod dispatch;
 #[macro_use]
 mod servers;
 
@@ -13,8 +13,11 @@ mod browse;
 #[cfg(test)]
 mod memcached;
 
-pub use all::{AnySession, Args, Configs, Crowds, Doors, NAMES, OneOf, Servers, listener, listeners, place};
-pub use browse::{Mortal, Picture as WholePicture, Top};
+pub use all::{
+    AllSessions, AnySession, Args, Configs, Doors, DowncastSession, NAMES, Servers, door_index, listener,
+    listeners,
+};
+pub use browse::{SessionRef, StateView, TopN};
 pub use quorate_consul as consul;
 pub use quorate_consul::dns as consul_dns;
 pub use quorate_door::*;

@@ -4,19 +4,19 @@ macro_rules! servers {
     ($($name:ident $Door:ident;)*) => {
         /// Every listener that a door can have, in the order of the list.
         pub fn listeners() -> impl Iterator<Item = (Listener, &'static ListenerSpec)> {
-            let doors = [$((super::$name::Session::DOOR, <super::$name::$Door as Door>::LISTENERS)),*];
-            let each = |(door, all): (u32, &'static [ListenerSpec])| {
-                (0..).zip(all).map(move |(nth, spec)| (Listener { door, nth }, spec))
+            let doors = [$((super::$name::Session::DOOR_ID, <super::$name::$Door as Door>::LISTENERS)),*];
+            let per_door = |(door, all): (u32, &'static [ListenerSpec])| {
+                (0..).zip(all).map(move |(index, spec)| (Listener { door, index }, spec))
             };
-            doors.into_iter().flat_map(each)
+            doors.into_iter().flat_map(per_door)
         }
 
         /// The names of all doors, in the order of the list.
         pub const NAMES: &[&str] = &[$(stringify!($name)),*];
 
-        /// The position in `NAMES` of the door with this number, or `NAMES.len()` if there is no such door.
-        pub fn place(door: u32) -> usize {
-            [$(super::$name::Session::DOOR),*].iter().position(|nth| *nth == door).unwrap_or(NAMES.len())
+        /// The position in `NAMES` of the door with this id, or `NAMES.len()` if there is no such door.
+        pub fn door_index(door: u32) -> usize {
+            [$(super::$name::Session::DOOR_ID),*].iter().position(|index| *index == door).unwrap_or(NAMES.len())
         }
 
         /// The flags and configuration keys of all doors.
@@ -27,13 +27,13 @@ macro_rules! servers {
         }
 
         impl Args {
-            /// Each door takes its own keys from the file.
-            pub fn from_toml(text: &str) -> Result<Args, BadConfig> {
-                Ok(Args { $($name: toml::from_str(text).map_err(|why| bad("file", why.to_string()))?,)* })
+            /// Parses a configuration file. Each door reads its own keys.
+            pub fn from_toml(text: &str) -> Result<Args, ConfigError> {
+                Ok(Args { $($name: toml::from_str(text).map_err(|error| config_error("file", error.to_string()))?,)* })
             }
 
-            /// The arguments of each door, for `NodeKeys`.
-            pub fn each(&self) -> Vec<&dyn std::any::Any> {
+            /// The arguments of each door, for `NodeSettings`.
+            pub fn per_door(&self) -> Vec<&dyn std::any::Any> {
                 vec![$(&self.$name),*]
             }
 
@@ -41,12 +41,12 @@ macro_rules! servers {
                 Args { $($name: self.$name.or(file.$name),)* }
             }
 
-            pub fn check(&self, node: &NodeKeys<'_>) -> Result<(Places, Configs), BadConfig> {
+            pub fn validate(&self, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Configs), ConfigError> {
                 let mut listen = Vec::new();
                 let configs = Configs {
                     $($name: {
-                        let (places, config) = super::$name::Server::check(&self.$name, node)?;
-                        listen.extend(places);
+                        let (addresses, config) = super::$name::Server::validate(&self.$name, node)?;
+                        listen.extend(addresses);
                         config
                     },)*
                 };
@@ -69,68 +69,68 @@ macro_rules! servers {
         }
 
         impl Servers {
-            pub fn open(configs: &Configs, places: &Places, host: &Host) -> Result<Servers, BadConfig> {
+            pub fn open(configs: &Configs, addresses: &ListenAddresses, host: &Host) -> Result<Servers, ConfigError> {
                 Ok(Servers {
                     $($name: super::$name::Server::open(&configs.$name, host)?,)*
-                    listen: places.iter().map(|(at, _)| at.door).collect(),
+                    listen: addresses.iter().map(|(listener, _)| listener.door).collect(),
                     browser: Browser::default(),
                 })
             }
 
-            pub fn lane(&self, origin: Origin) -> Doors {
-                Doors { $($name: Some(self.$name.lane(origin)),)* told: 0 }
+            pub fn new_door(&self, origin: Origin) -> Doors {
+                Doors { $($name: Some(self.$name.new_door(origin)),)* resume_door: 0 }
             }
 
-            pub fn see(&self, seen: &Seen<'_>) {
-                $(self.$name.see(seen);)*
-                self.browser.see(seen);
+            pub fn observe(&self, state: &NodeState<'_>) {
+                $(self.$name.observe(state);)*
+                self.browser.observe(state);
             }
 
-            pub fn count(&self, house: &Arc<Counted>) {
-                $(self.$name.count(house);)*
+            pub fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {
+                $(self.$name.set_node_metrics(metrics);)*
             }
 
             pub fn workers(&self) -> impl Iterator<Item = Worker> {
                 [$(self.$name.worker()),*].into_iter().flatten()
             }
 
-            pub fn numbers(&self, now: Nanos, text: &mut Text) {
-                $(if self.listen.contains(&super::$name::Session::DOOR) {
-                    self.$name.numbers(now, text);
+            pub fn write_metrics(&self, now: Nanos, text: &mut MetricsWriter) {
+                $(if self.listen.contains(&super::$name::Session::DOOR_ID) {
+                    self.$name.write_metrics(now, text);
                 })*
             }
 
             /// The path prefix of each listening door's admin pages.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
-                let all = [$((super::$name::Session::DOOR, <super::$name::Server as Server>::PAGES)),*];
+                let all = [$((super::$name::Session::DOOR_ID, <super::$name::Server as Server>::PAGE_PREFIX)),*];
                 let listen = self.listen.clone();
                 all.into_iter().filter_map(|(door, root)| Some((door, root?))).filter(move |(door, _)| listen.contains(door))
             }
 
-            pub fn page(&self, door: u32, name: &str) -> (&'static str, Right) {
+            pub fn page_permission(&self, door: u32, name: &str) -> (&'static str, Permission) {
                 match door {
-                    $(super::$name::Session::DOOR => self.$name.page(name),)*
-                    _ => ("", Right::ReadAll),
+                    $(super::$name::Session::DOOR_ID => self.$name.page_permission(name),)*
+                    _ => ("", Permission::ReadAll),
                 }
             }
 
-            pub fn ask(&self, door: u32, name: &str) -> Option<u64> {
+            pub fn request_page_data(&self, door: u32, name: &str) -> Option<u64> {
                 match door {
-                    $(super::$name::Session::DOOR => self.$name.ask(name),)*
+                    $(super::$name::Session::DOOR_ID => self.$name.request_page_data(name),)*
                     _ => None,
                 }
             }
 
-            pub fn has_answered(&self, door: u32, asked: u64) -> bool {
+            pub fn is_page_ready(&self, door: u32, request_id: u64) -> bool {
                 match door {
-                    $(super::$name::Session::DOOR => self.$name.has_answered(asked),)*
+                    $(super::$name::Session::DOOR_ID => self.$name.is_page_ready(request_id),)*
                     _ => true,
                 }
             }
 
-            pub fn show(&self, door: u32, name: &str, now: Nanos) -> Page {
+            pub fn render_page(&self, door: u32, name: &str, now: Nanos) -> Page {
                 match door {
-                    $(super::$name::Session::DOOR => self.$name.show(name, now),)*
+                    $(super::$name::Session::DOOR_ID => self.$name.render_page(name, now),)*
                     _ => Page::default(),
                 }
             }

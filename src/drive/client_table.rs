@@ -26,7 +26,7 @@ fn source_of(address: IpAddr) -> IpAddr {
 #[derive(Default)]
 struct Pool {
     /// The source and the arrival number of each.
-    all: BTreeMap<ConnId, (IpAddr, u64)>,
+    entries: BTreeMap<ConnId, (IpAddr, u64)>,
     by_source: BTreeMap<IpAddr, BTreeMap<u64, ConnId>>,
     /// For each source: its number of connections, and the oldest of them. The last entry is the next to be evicted.
     ranking: BTreeSet<(usize, Reverse<u64>, ConnId)>,
@@ -34,27 +34,27 @@ struct Pool {
 
 impl Pool {
     fn insert(&mut self, conn: ConnId, (source, arrival): (IpAddr, u64)) {
-        self.all.insert(conn, (source, arrival));
-        self.update(source, |held| _ = held.insert(arrival, conn));
+        self.entries.insert(conn, (source, arrival));
+        self.update(source, |connections| _ = connections.insert(arrival, conn));
     }
 
     fn remove(&mut self, conn: ConnId) -> Option<(IpAddr, u64)> {
-        let (source, arrival) = self.all.remove(&conn)?;
-        self.update(source, |held| _ = held.remove(&arrival));
+        let (source, arrival) = self.entries.remove(&conn)?;
+        self.update(source, |connections| _ = connections.remove(&arrival));
         Some((source, arrival))
     }
 
     fn update(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, ConnId>)) {
-        let rank = |held: &BTreeMap<u64, ConnId>| {
-            held.first_key_value().map(|(arrival, conn)| (held.len(), Reverse(*arrival), *conn))
+        let rank = |connections: &BTreeMap<u64, ConnId>| {
+            connections.first_key_value().map(|(arrival, conn)| (connections.len(), Reverse(*arrival), *conn))
         };
-        let held = self.by_source.entry(source).or_default();
-        if let Some(old) = rank(held) {
-            self.ranking.remove(&old);
+        let connections = self.by_source.entry(source).or_default();
+        if let Some(old_rank) = rank(connections) {
+            self.ranking.remove(&old_rank);
         }
-        change(held);
-        self.ranking.extend(rank(held));
-        if held.is_empty() {
+        change(connections);
+        self.ranking.extend(rank(connections));
+        if connections.is_empty() {
             self.by_source.remove(&source);
         }
     }
@@ -66,7 +66,7 @@ pub struct ClientTable {
     free_protected: usize,
     anonymous: Pool,
     authenticated: Pool,
-    arrivals: u64,
+    arrival_count: u64,
 }
 
 impl ClientTable {
@@ -75,9 +75,9 @@ impl ClientTable {
     }
 
     pub fn insert(&mut self, conn: ConnId, from: IpAddr) {
-        self.arrivals += 1;
+        self.arrival_count += 1;
         match self.free_protected {
-            0 => self.anonymous.insert(conn, (source_of(from), self.arrivals)),
+            0 => self.anonymous.insert(conn, (source_of(from), self.arrival_count)),
             _ => self.free_protected -= 1,
         }
     }
@@ -98,7 +98,7 @@ impl ClientTable {
     /// Removes and returns the connection that makes room for a new one.
     pub fn evict(&mut self) -> Option<ConnId> {
         // Anonymous connections keep a quarter of the shared places, because new clients need time to log in.
-        let pool = match self.authenticated.all.len() > 3 * self.anonymous.all.len() {
+        let pool = match self.authenticated.entries.len() > 3 * self.anonymous.entries.len() {
             true => &mut self.authenticated,
             false => &mut self.anonymous,
         };

@@ -1,4 +1,4 @@
-//! The datagrams of one loop. One system call receives or sends up to 32 of them.
+//! The UDP sockets of one event loop. One system call receives or sends up to 32 datagrams.
 
 use std::io;
 use std::mem::zeroed;
@@ -6,129 +6,132 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsRawFd, RawFd};
 use std::ptr::null_mut;
 
-use quorate_base::ports::{Datagrams, Ends, Listener};
+use quorate_base::ports::{Datagrams, Endpoints, Listener};
 
 use crate::socket::{LocalAddr, RawAddr};
 
-/// The maximum number of datagrams that one call moves.
-const AT_ONCE: usize = 32;
-/// Longer datagrams are dropped: no protocol here has them.
+/// The maximum number of datagrams per system call.
+const BATCH_MAX: usize = 32;
+/// The maximum size of a received datagram. Longer ones are dropped, because no supported protocol uses them.
 const LENGTH_MAX: usize = 4 << 10;
 
-/// The loop's sockets, by their numbers.
+/// The loop's UDP sockets, addressed by index.
 pub struct DatagramSockets {
-    all: Vec<(Listener, UdpSocket)>,
-    /// Receive buffers in one block. Empty in most loops, which receive no datagrams.
-    room: Vec<u8>,
+    sockets: Vec<(Listener, UdpSocket)>,
+    /// The receive buffers of one batch. Allocated on first use, because most loops receive no datagrams.
+    receive_buffer: Vec<u8>,
 }
 
 impl DatagramSockets {
-    pub fn new(all: Vec<(Listener, UdpSocket)>) -> DatagramSockets {
-        all.iter().for_each(|(_, socket)| LocalAddr::ask_for(socket));
-        DatagramSockets { all, room: Vec::new() }
+    pub fn new(sockets: Vec<(Listener, UdpSocket)>) -> DatagramSockets {
+        sockets.iter().for_each(|(_, socket)| LocalAddr::enable_pktinfo(socket));
+        DatagramSockets { sockets, receive_buffer: Vec::new() }
     }
 
     pub fn len(&self) -> usize {
-        self.all.len()
+        self.sockets.len()
     }
 
-    pub fn fd(&self, number: usize) -> RawFd {
-        self.all[number].1.as_raw_fd()
+    pub fn fd(&self, index: usize) -> RawFd {
+        self.sockets[index].1.as_raw_fd()
     }
 
-    pub fn name(&self, number: usize) -> Listener {
-        self.all[number].0
+    pub fn listener(&self, index: usize) -> Listener {
+        self.sockets[index].0
     }
 
-    /// Appends datagrams that have arrived at this socket, as many as one call takes.
-    pub fn receive(&mut self, number: usize, into: &mut Datagrams) {
-        self.room.resize(AT_ONCE * LENGTH_MAX, 0);
-        let mut batch = Batch::new();
-        for place in self.room.chunks_exact_mut(LENGTH_MAX) {
-            batch.add(RawAddr::EMPTY, LocalAddr::unknown(), place.as_mut_ptr(), LENGTH_MAX);
+    /// Receives up to `BATCH_MAX` datagrams from socket `index` and appends them to `received`.
+    pub fn receive(&mut self, index: usize, received: &mut Datagrams) {
+        self.receive_buffer.resize(BATCH_MAX * LENGTH_MAX, 0);
+        let mut batch = MessageBatch::new();
+        for buf in self.receive_buffer.chunks_exact_mut(LENGTH_MAX) {
+            batch.add(RawAddr::EMPTY, LocalAddr::for_receive(), buf.as_mut_ptr(), LENGTH_MAX);
         }
-        let (fd, heads) = (self.fd(number), batch.heads());
-        let length = heads.len() as u32;
-        // SAFETY: each head names an address and a slice of `room`, which all outlive the call.
-        let count = unsafe { libc::recvmmsg(fd, heads.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
-        // After a failure there is no datagram. For example, another loop may have taken it.
-        for (at, place) in self.room.chunks_exact(LENGTH_MAX).take(count.max(0) as usize).enumerate() {
-            let head = &batch.heads[at];
-            let is_whole = head.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-            if let Some(remote) = batch.remote[at].read().filter(|_| is_whole) {
-                let ends = Ends { remote, local: batch.local[at].read(&head.msg_hdr) };
-                into.push(ends, |out| out.extend_from_slice(&place[..head.msg_len as usize]));
+        let (fd, headers) = (self.fd(index), batch.headers());
+        let length = headers.len() as u32;
+        // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all outlive the call.
+        let count =
+            unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
+        // Treat an error as an empty batch. For example, another loop may have received the datagram first.
+        for (position, buf) in
+            self.receive_buffer.chunks_exact(LENGTH_MAX).take(count.max(0) as usize).enumerate()
+        {
+            let header = &batch.headers[position];
+            let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
+            if let Some(remote) = batch.remote[position].to_socket_addr().filter(|_| is_complete) {
+                let endpoints = Endpoints { remote, local: batch.local[position].ip(&header.msg_hdr) };
+                received.push(endpoints, |out| out.extend_from_slice(&buf[..header.msg_len as usize]));
             }
         }
     }
 
-    /// Sends all datagrams, except those for which the network has no room or no route. Returns the number of a socket if it made
-    /// one for them.
-    pub fn send(&mut self, by: Listener, all: &Datagrams) -> io::Result<Option<usize>> {
-        let Some((first, _)) = all.iter().next() else { return Ok(None) };
-        let known = self.all.iter().position(|(name, _)| *name == by);
-        let number = match known {
-            Some(number) => number,
+    /// Sends the datagrams, and drops any that the kernel cannot buffer or route. Returns the socket's index if this call had to
+    /// create the socket.
+    pub fn send(&mut self, listener: Listener, datagrams: &Datagrams) -> io::Result<Option<usize>> {
+        let Some((first, _)) = datagrams.iter().next() else { return Ok(None) };
+        let existing = self.sockets.iter().position(|(id, _)| *id == listener);
+        let index = match existing {
+            Some(index) => index,
             None => {
-                let any = match first.remote.is_ipv4() {
+                let unspecified = match first.remote.is_ipv4() {
                     true => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                     false => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
                 };
-                self.all.push((by, UdpSocket::bind((any, 0))?));
-                self.all.len() - 1
+                self.sockets.push((listener, UdpSocket::bind((unspecified, 0))?));
+                self.sockets.len() - 1
             }
         };
-        let mut rest = all.iter().peekable();
+        let mut rest = datagrams.iter().peekable();
         while rest.peek().is_some() {
-            let mut batch = Batch::new();
-            for (Ends { remote, local }, bytes) in rest.by_ref().take(AT_ONCE) {
-                let local = local.map_or(LocalAddr::ANY, LocalAddr::of);
-                batch.add(RawAddr::of(remote), local, bytes.as_ptr().cast_mut(), bytes.len());
+            let mut batch = MessageBatch::new();
+            for (Endpoints { remote, local }, bytes) in rest.by_ref().take(BATCH_MAX) {
+                let local = local.map_or(LocalAddr::ANY, LocalAddr::new);
+                batch.add(RawAddr::new(remote), local, bytes.as_ptr().cast_mut(), bytes.len());
             }
-            let mut left = batch.heads();
-            while !left.is_empty() {
-                let (heads, length) = (left.as_mut_ptr(), left.len() as u32);
+            let mut remaining = batch.headers();
+            while !remaining.is_empty() {
+                let (headers, length) = (remaining.as_mut_ptr(), remaining.len() as u32);
                 let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-                // SAFETY: each head names an address and bytes that outlive the call, which only reads them.
-                let sent = unsafe { libc::sendmmsg(self.fd(number), heads, length, flags) };
-                left = &mut left[sent.max(1) as usize..]; // Skips the datagram that failed.
+                // SAFETY: each header points to an address and to bytes that outlive the call, which only reads them.
+                let sent = unsafe { libc::sendmmsg(self.fd(index), headers, length, flags) };
+                remaining = &mut remaining[sent.max(1) as usize..]; // On an error, skip the datagram that failed.
             }
         }
-        Ok(known.is_none().then_some(number))
+        Ok(existing.is_none().then_some(index))
     }
 }
 
-/// The arguments of one call, in the kernel's form.
-struct Batch {
-    remote: [RawAddr; AT_ONCE],
-    local: [LocalAddr; AT_ONCE],
-    bytes: [libc::iovec; AT_ONCE],
-    heads: [libc::mmsghdr; AT_ONCE],
+/// The arguments of one `recvmmsg` or `sendmmsg` call.
+struct MessageBatch {
+    remote: [RawAddr; BATCH_MAX],
+    local: [LocalAddr; BATCH_MAX],
+    iovecs: [libc::iovec; BATCH_MAX],
+    headers: [libc::mmsghdr; BATCH_MAX],
     count: usize,
 }
 
-impl Batch {
-    fn new() -> Batch {
-        let (remote, local) = ([const { RawAddr::EMPTY }; AT_ONCE], [LocalAddr::ANY; AT_ONCE]);
-        // SAFETY: both kinds of struct are numbers and pointers, for which zero is valid.
-        let (bytes, heads) = unsafe { (zeroed(), zeroed()) };
-        Batch { remote, local, bytes, heads, count: 0 }
+impl MessageBatch {
+    fn new() -> MessageBatch {
+        let (remote, local) = ([const { RawAddr::EMPTY }; BATCH_MAX], [LocalAddr::ANY; BATCH_MAX]);
+        // SAFETY: both structs consist of integers and raw pointers, for which zero is valid.
+        let (iovecs, headers) = unsafe { (zeroed(), zeroed()) };
+        MessageBatch { remote, local, iovecs, headers, count: 0 }
     }
 
-    fn add(&mut self, remote: RawAddr, local: LocalAddr, bytes: *mut u8, length: usize) {
+    fn add(&mut self, remote: RawAddr, local: LocalAddr, data: *mut u8, length: usize) {
         (self.remote[self.count], self.local[self.count]) = (remote, local);
-        self.bytes[self.count] = libc::iovec { iov_base: bytes.cast(), iov_len: length };
+        self.iovecs[self.count] = libc::iovec { iov_base: data.cast(), iov_len: length };
         self.count += 1;
     }
 
-    /// The heads point into the batch, which must not move while they are used.
-    fn heads(&mut self) -> &mut [libc::mmsghdr] {
-        for at in 0..self.count {
-            let head = &mut self.heads[at].msg_hdr;
-            self.remote[at].put_into(head);
-            self.local[at].put_into(head);
-            (head.msg_iov, head.msg_iovlen) = (&mut self.bytes[at], 1);
+    /// Returns the message headers. They point into the batch, which must not move while they are in use.
+    fn headers(&mut self) -> &mut [libc::mmsghdr] {
+        for position in 0..self.count {
+            let header = &mut self.headers[position].msg_hdr;
+            self.remote[position].attach_to(header);
+            self.local[position].attach_to(header);
+            (header.msg_iov, header.msg_iovlen) = (&mut self.iovecs[position], 1);
         }
-        &mut self.heads[..self.count]
+        &mut self.headers[..self.count]
     }
 }

@@ -1,8 +1,8 @@
-//! The same ports on a glommio executor. A task per connection reads, a task per request writes, and one task drives the station.
-//! That task never waits inside a station's call.
+//! An implementation of `Ports` on a glommio executor. Each connection has a reader task, each send has a writer task, and one
+//! main task runs the stage group. The main task never awaits inside a call to the stage group.
 //!
-//! This runtime is smaller than the ring and slower: bytes are copied once more, and every request is a task. An idle connection
-//! has a receive buffer here, and `Setup::buffers` has no effect.
+//! This runtime has less code than the io_uring event loop but is slower, because it copies bytes once more and spawns a task for
+//! every request. Even an idle connection holds a receive buffer, and `LoopSetup::buffer_count` has no effect.
 
 mod disk;
 
@@ -22,50 +22,50 @@ use ::glommio::io::{DmaFile, OpenOptions};
 use ::glommio::net::{TcpListener as Listener, TcpStream, UdpSocket};
 use ::glommio::{LocalExecutorBuilder, Placement, spawn_local, timer};
 use futures_lite::{AsyncRead, AsyncWrite, FutureExt, future};
-use quorate_base::ports::{self, Datagrams, DiskEvent, Ended, File, Net, NetEvent, Turn};
+use quorate_base::ports::{self, CloseReason, Datagrams, DiskEvent, File, Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
 use quorate_observe::LoopCounters;
-use quorate_pipeline::station::{Ports, Station};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
-use crate::bell::Doorbell;
 use crate::client_table::{ClientTable, EVICTED_MAX};
 use crate::datagrams::DatagramSockets;
-use crate::dir::Dir;
-use crate::link_watch::LinkWatch;
-use crate::round::Round;
-use crate::setup::{PEERS_MAX, Setup};
-use crate::slow::Slow;
+use crate::dir::DataDir;
+use crate::file_worker::FileWorker;
+use crate::link_monitor::LinkMonitor;
+use crate::round::RoundTimer;
+use crate::setup::{LoopSetup, PEERS_MAX};
+use crate::waker::LoopWaker;
 use crate::{clock, late_writes, socket};
 
-const BUFFER: usize = 16 << 10;
-const TURNS: usize = 8;
+const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
+const TURNS_PER_ROUND: usize = 8;
 const LINGER: Duration = Duration::from_secs(2);
-const FAREWELL: Duration = Duration::from_millis(500);
-const ACCEPT_REST: Duration = Duration::from_millis(100);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The executor's registered buffers, for direct files.
+/// The size of the executor's registered buffers for direct I/O.
 const IO_MEMORY: usize = 1 << 20;
 
-/// Events for the task that drives the station.
+/// An event for the task that runs the stage group.
 enum Event {
     Accepted(ports::Listener, TcpStream),
     Dialled(u64, io::Result<TcpStream>),
-    Bytes(Rc<Talk>, Vec<u8>),
-    Resumed(Rc<Talk>),
-    Sent(Rc<Talk>, Vec<u8>, io::Result<()>),
-    Ended(Rc<Talk>, Ended),
+    Bytes(Rc<Connection>, Vec<u8>),
+    Resumed(Rc<Connection>),
+    Sent(Rc<Connection>, Vec<u8>, io::Result<()>),
+    Closed(Rc<Connection>, CloseReason),
     Disk(DiskEvent),
-    /// Datagrams have arrived at the socket with this number.
+    /// Datagrams have arrived on the socket with this index.
     Datagrams(usize),
 }
 
 #[derive(Default)]
-struct Queue {
+struct EventQueue {
     events: RefCell<VecDeque<Event>>,
     waker: RefCell<Option<Waker>>,
 }
 
-impl Queue {
+impl EventQueue {
     fn push(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
         self.waker.take().into_iter().for_each(Waker::wake);
@@ -75,166 +75,166 @@ impl Queue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// Closed by the station; queued bytes are still sent.
+    /// The stage group has closed the connection. Queued output is still sent.
     Closing,
     Dead,
 }
 
-/// A connection.
-struct Talk {
+struct Connection {
     conn: ConnId,
     stream: RefCell<TcpStream>,
-    /// The connection is with another node.
+    /// Whether the remote side is another node.
     is_peer: bool,
     phase: Cell<Phase>,
-    paused: Cell<bool>,
-    sending: Cell<bool>,
-    /// Bytes that came during a pause. The reader waits for this buffer.
-    held: RefCell<Option<Vec<u8>>>,
-    /// Returned to the reader once the station has read its bytes.
-    seen: RefCell<Option<Vec<u8>>>,
-    reader: RefCell<Option<Waker>>,
+    is_paused: Cell<bool>,
+    is_sending: Cell<bool>,
+    /// Input that arrived during a pause. The reader task is blocked until this buffer is returned.
+    paused_input: RefCell<Option<Vec<u8>>>,
+    /// The receive buffer on its way back to the reader task, after the stage group has consumed it.
+    returned_buffer: RefCell<Option<Vec<u8>>>,
+    reader_waker: RefCell<Option<Waker>>,
 }
 
-impl Talk {
+impl Connection {
     fn shutdown(&self, how: libc::c_int) {
-        socket::shutdown(self.borrowed(), how);
+        socket::shutdown(self.borrow_fd(), how);
     }
 
-    fn borrowed(&self) -> BorrowedFd<'_> {
+    fn borrow_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the stream owns the descriptor, is never replaced, and outlives this borrow.
         unsafe { BorrowedFd::borrow_raw(self.stream.borrow().as_raw_fd()) }
     }
 
-    fn give_back(&self, buffer: Vec<u8>) {
-        *self.seen.borrow_mut() = Some(buffer);
-        if let Some(waker) = self.reader.borrow_mut().take() {
+    fn return_buffer(&self, buffer: Vec<u8>) {
+        *self.returned_buffer.borrow_mut() = Some(buffer);
+        if let Some(waker) = self.reader_waker.borrow_mut().take() {
             waker.wake();
         }
     }
 
-    /// Ends a connection that has nothing more to send.
-    fn part(self: &Rc<Self>) {
+    /// Shuts down the write side once all output is sent, and aborts the connection after `LINGER`.
+    fn close_gracefully(self: &Rc<Self>) {
         self.shutdown(libc::SHUT_WR);
-        let talk = self.clone();
+        let connection = self.clone();
         spawn_local(async move {
             timer::sleep(LINGER).await;
-            talk.phase.set(Phase::Dead);
-            talk.shutdown(libc::SHUT_RDWR);
+            connection.phase.set(Phase::Dead);
+            connection.shutdown(libc::SHUT_RDWR);
         })
         .detach();
     }
 }
 
-/// The ports of a station on this executor.
+/// The state of one executor, which implements `Ports` for its stage group.
 struct Executor {
-    queue: Rc<Queue>,
+    queue: Rc<EventQueue>,
     datagrams: DatagramSockets,
-    /// Datagrams that have just arrived at one of these sockets.
-    come: Datagrams,
-    talks: HashMap<u32, Rc<Talk>>,
-    free: Vec<u32>,
+    /// A reusable buffer for received datagrams.
+    received: Datagrams,
+    connections: HashMap<u32, Rc<Connection>>,
+    free_slots: Vec<u32>,
     generation: u32,
-    /// Connections with other nodes.
-    link_watch: LinkWatch,
-    peers: usize,
+    /// Detects dead connections to other nodes.
+    link_monitor: LinkMonitor,
+    peer_count: usize,
     clients: ClientTable,
     /// Evicted connections whose readers have not ended yet.
     evicted: Vec<ConnId>,
     connections_max: usize,
-    dial_limit: Duration,
-    dir: Option<Arc<Dir>>,
-    slow: Option<Slow>,
+    dial_timeout: Duration,
+    dir: Option<Arc<DataDir>>,
+    file_worker: Option<FileWorker>,
     files: Rc<RefCell<HashMap<File, Rc<DmaFile>>>>,
     disk_pending: Rc<Cell<u64>>,
     counters: Arc<LoopCounters>,
 }
 
-/// Runs a station on this thread until it is done.
-pub fn run<S: Station>(setup: Setup, station: S) -> io::Result<S> {
+/// Runs a stage group on this thread until it finishes.
+pub fn run<S: StageGroup>(setup: LoopSetup, stage_group: S) -> io::Result<S> {
     let builder = LocalExecutorBuilder::new(Placement::Unbound).io_memory(IO_MEMORY);
     let executor = builder.make().map_err(|e| io::Error::other(e.to_string()))?;
-    executor.run(drive(setup, station))
+    executor.run(run_loop(setup, stage_group))
 }
 
-async fn drive<S: Station>(setup: Setup, mut station: S) -> io::Result<S> {
-    let slow = match &setup.dir {
-        Some(dir) => Some(Slow::start(dir.clone(), setup.bell.clone())?),
+async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Result<S> {
+    let file_worker = match &setup.dir {
+        Some(dir) => Some(FileWorker::start(dir.clone(), setup.waker.clone())?),
         None => None,
     };
     let mut ports = Executor {
         queue: Rc::default(),
         datagrams: DatagramSockets::new(setup.datagrams),
-        come: Datagrams::default(),
-        talks: HashMap::new(),
-        free: Vec::new(),
+        received: Datagrams::default(),
+        connections: HashMap::new(),
+        free_slots: Vec::new(),
         generation: 0,
-        link_watch: LinkWatch::default(),
-        peers: 0,
+        link_monitor: LinkMonitor::default(),
+        peer_count: 0,
         clients: ClientTable::new(setup.connections_max),
         evicted: Vec::new(),
         connections_max: setup.connections_max,
-        dial_limit: Duration::from_nanos(setup.dial_limit.0),
+        dial_timeout: Duration::from_nanos(setup.dial_timeout.0),
         dir: setup.dir,
-        slow,
+        file_worker,
         files: Rc::default(),
         disk_pending: Rc::default(),
         counters: setup.counters,
     };
-    for (at, listener) in setup.listeners {
-        spawn_local(accept(at, listener, ports.queue.clone())).detach();
+    for (listener_id, listener) in setup.listeners {
+        spawn_local(accept(listener_id, listener, ports.queue.clone())).detach();
     }
     (0..ports.datagrams.len()).for_each(|socket| ports.await_datagrams(socket));
-    let (bell, mut stopping, mut round) = (setup.bell, false, Round::default());
+    let (waker, mut is_stopping, mut round) = (setup.waker, false, RoundTimer::default());
     loop {
-        if bell.wake() {
-            station.on_bell();
+        if waker.mark_awake() {
+            stage_group.on_wake();
         }
-        let now = ports.take_in(&mut station);
+        let now = ports.process_events(&mut stage_group);
         round.begin(now);
-        if !stopping && bell.is_stopping() {
-            stopping = true;
-            station.on_stop(now);
+        if !is_stopping && waker.is_stopping() {
+            is_stopping = true;
+            stage_group.on_stop(now);
         }
         let mut turn = Turn::IDLE;
-        for _ in 0..TURNS {
-            turn = station.turn(now, &mut ports);
-            if !turn.again || round.is_over() {
+        for _ in 0..TURNS_PER_ROUND {
+            turn = stage_group.turn(now, &mut ports);
+            if !turn.has_more_work || round.is_over() {
                 break;
             }
         }
-        round.end(&ports.counters, &station);
-        if station.is_done() {
+        round.end(&ports.counters, &stage_group);
+        if stage_group.is_done() {
             break;
         }
         ports.counters.rounds.add(1);
-        ports.counters.connections.set(ports.talks.len() as u64);
+        ports.counters.connections.set(ports.connections.len() as u64);
         ports.counters.disk_pending.set(ports.disk_pending.get());
-        if turn.again {
+        if turn.has_more_work {
             future::yield_now().await;
         } else {
-            park(&bell, &ports.queue, turn.deadline.min(ports.link_watch.due())).await;
+            park(&waker, &ports.queue, turn.deadline.min(ports.link_monitor.next_check())).await;
             ports.counters.parks.add(1);
         }
     }
-    let until = clock::now().plus(Nanos(FAREWELL.as_nanos() as u64));
-    while clock::now() < until
-        && (ports.disk_pending.get() > 0 || ports.talks.values().any(|talk| talk.sending.get()))
+    let deadline = clock::now().plus(Nanos(SHUTDOWN_TIMEOUT.as_nanos() as u64));
+    while clock::now() < deadline
+        && (ports.disk_pending.get() > 0
+            || ports.connections.values().any(|connection| connection.is_sending.get()))
     {
         timer::sleep(Duration::from_millis(1)).await;
-        ports.take_in(&mut station);
+        ports.process_events(&mut stage_group);
     }
-    Ok(station)
+    Ok(stage_group)
 }
 
-/// Waits for an event, the doorbell or the deadline.
-async fn park(bell: &Arc<Doorbell>, queue: &Queue, deadline: Nanos) {
+/// Waits for an event, a wake-up or the deadline.
+async fn park(waker: &Arc<LoopWaker>, queue: &EventQueue, deadline: Nanos) {
     let woken = poll_fn(|cx| {
         if !queue.events.borrow().is_empty() {
             return Poll::Ready(());
         }
-        bell.set_waker(cx.waker().clone());
-        if !bell.sleep() {
+        waker.set_task_waker(cx.waker().clone());
+        if !waker.try_sleep() {
             return Poll::Ready(());
         }
         *queue.waker.borrow_mut() = Some(cx.waker().clone());
@@ -243,65 +243,67 @@ async fn park(bell: &Arc<Doorbell>, queue: &Queue, deadline: Nanos) {
     if deadline == Nanos::MAX {
         return woken.await;
     }
-    let late = async {
+    let timeout = async {
         timer::sleep(Duration::from_nanos(deadline.since(clock::now()).0)).await;
     };
-    woken.or(late).await;
+    woken.or(timeout).await;
 }
 
-async fn accept(at: ports::Listener, listener: TcpListener, queue: Rc<Queue>) {
+async fn accept(listener_id: ports::Listener, listener: TcpListener, queue: Rc<EventQueue>) {
     // SAFETY: the descriptor is a listening socket without another owner.
     let listener = unsafe { Listener::from_raw_fd(listener.into_raw_fd()) };
     loop {
         match listener.accept().await {
-            Ok(stream) => queue.push(Event::Accepted(at, stream)),
-            Err(_) => timer::sleep(ACCEPT_REST).await, // For example, too many files are open.
+            Ok(stream) => queue.push(Event::Accepted(listener_id, stream)),
+            Err(_) => timer::sleep(ACCEPT_BACKOFF).await, // For example, too many files are open.
         }
     }
 }
 
-/// Reports that datagrams have arrived, and waits until they are taken.
-async fn peek(number: usize, socket: UdpSocket, queue: Rc<Queue>) {
+/// Queues an event whenever the socket has datagrams, and waits until the main task has handled it.
+async fn watch_datagrams(index: usize, socket: UdpSocket, queue: Rc<EventQueue>) {
     loop {
         if socket.peek_from(&mut [0]).await.is_err() {
-            timer::sleep(ACCEPT_REST).await;
+            timer::sleep(ACCEPT_BACKOFF).await;
         }
-        queue.push(Event::Datagrams(number));
+        queue.push(Event::Datagrams(index));
         while !queue.events.borrow().is_empty() {
             future::yield_now().await;
         }
     }
 }
 
-async fn receive(talk: Rc<Talk>, queue: Rc<Queue>) {
-    let mut buffer = vec![0; BUFFER];
-    let why = loop {
-        buffer.resize(BUFFER, 0);
-        let read = poll_fn(|cx| Pin::new(&mut *talk.stream.borrow_mut()).poll_read(cx, &mut buffer)).await;
-        match read {
-            Ok(0) => break Ended::Closed,
-            Ok(_) if talk.phase.get() == Phase::Closing => {}
+async fn receive(connection: Rc<Connection>, queue: Rc<EventQueue>) {
+    let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
+    let reason = loop {
+        buffer.resize(RECEIVE_BUFFER_BYTES, 0);
+        let result =
+            poll_fn(|cx| Pin::new(&mut *connection.stream.borrow_mut()).poll_read(cx, &mut buffer)).await;
+        match result {
+            Ok(0) => break CloseReason::Closed,
+            Ok(_) if connection.phase.get() == Phase::Closing => {}
             Ok(len) => {
                 buffer.truncate(len);
-                queue.push(Event::Bytes(talk.clone(), buffer));
+                queue.push(Event::Bytes(connection.clone(), buffer));
                 buffer = poll_fn(|cx| {
-                    *talk.reader.borrow_mut() = Some(cx.waker().clone());
-                    talk.seen.borrow_mut().take().map_or(Poll::Pending, Poll::Ready)
+                    *connection.reader_waker.borrow_mut() = Some(cx.waker().clone());
+                    connection.returned_buffer.borrow_mut().take().map_or(Poll::Pending, Poll::Ready)
                 })
                 .await;
             }
-            Err(e) => break reason(&e),
+            Err(e) => break close_reason(&e),
         }
     };
-    queue.push(Event::Ended(talk, why));
+    queue.push(Event::Closed(connection, reason));
 }
 
-/// A reset or a broken pipe comes from the peer's kernel: the process is gone.
-fn reason(why: &io::Error) -> Ended {
-    match why.kind() {
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Ended::Closed,
-        io::ErrorKind::ConnectionRefused => Ended::Refused,
-        _ => Ended::Broken,
+/// Maps an error to a `CloseReason`. A reset or broken pipe counts as a close, because the remote kernel reports that the socket
+/// is gone.
+fn close_reason(error: &io::Error) -> CloseReason {
+    match error.kind() {
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => CloseReason::Closed,
+        io::ErrorKind::ConnectionRefused => CloseReason::Refused,
+        _ => CloseReason::Broken,
     }
 }
 
@@ -312,142 +314,151 @@ impl Ports for Executor {
 }
 
 impl Executor {
-    fn take_in<S: Station>(&mut self, station: &mut S) -> Nanos {
+    fn process_events<S: StageGroup>(&mut self, stage_group: &mut S) -> Nanos {
         let now = clock::now();
         let count = self.queue.events.borrow().len();
         for _ in 0..count {
             let event = self.queue.events.borrow_mut().pop_front().expect("counted");
-            self.on_event(now, event, station);
+            self.on_event(now, event, stage_group);
         }
-        while let Some(event) = self.slow.as_mut().and_then(Slow::poll) {
-            station.on_disk(now, event, self);
+        while let Some(event) = self.file_worker.as_mut().and_then(FileWorker::poll) {
+            stage_group.on_disk(now, event, self);
         }
-        let talk = |conn: ConnId| self.talks.get(&conn.slot).filter(|talk| talk.conn == conn);
-        self.link_watch.look(now, |conn| talk(conn).map(|talk| talk.borrowed()));
+        let connection =
+            |conn: ConnId| self.connections.get(&conn.slot).filter(|connection| connection.conn == conn);
+        self.link_monitor.check(now, |conn| connection(conn).map(|connection| connection.borrow_fd()));
         now
     }
 
-    fn on_event<S: Station>(&mut self, now: Nanos, event: Event, station: &mut S) {
+    fn on_event<S: StageGroup>(&mut self, now: Nanos, event: Event, stage_group: &mut S) {
         match event {
-            Event::Accepted(at, stream) => {
+            Event::Accepted(listener_id, stream) => {
                 let Ok(from) = stream.peer_addr() else { return };
-                let is_peer = at == ports::Listener::PEERS;
+                let is_peer = listener_id == ports::Listener::PEERS;
                 if !is_peer {
-                    self.make_room(now, station);
+                    self.evict_if_full(now, stage_group);
                 }
                 if let Some(conn) = self.insert(stream, is_peer) {
                     if !is_peer {
                         self.clients.insert(conn, from.ip());
                     }
                     self.counters.accepted.add(1);
-                    station.on_net(now, NetEvent::Accepted { conn, at, from, by: None }, self);
+                    stage_group.on_net(
+                        now,
+                        NetEvent::Accepted { conn, listener: listener_id, from, identity: None },
+                        self,
+                    );
                 }
             }
-            Event::Dialled(token, dialled) => {
-                let why = dialled.as_ref().err().map_or(Ended::Broken, reason);
-                let event = match dialled.ok().and_then(|stream| self.insert(stream, true)) {
-                    Some(conn) => NetEvent::Dialled { token, conn, by: None },
-                    None => NetEvent::DialFailed { token, why },
+            Event::Dialled(token, result) => {
+                let reason = result.as_ref().err().map_or(CloseReason::Broken, close_reason);
+                let event = match result.ok().and_then(|stream| self.insert(stream, true)) {
+                    Some(conn) => NetEvent::Dialled { token, conn, identity: None },
+                    None => NetEvent::DialFailed { token, reason },
                 };
-                station.on_net(now, event, self);
+                stage_group.on_net(now, event, self);
             }
-            Event::Bytes(talk, buffer) if talk.phase.get() == Phase::Open => {
-                if talk.paused.get() {
-                    *talk.held.borrow_mut() = Some(buffer);
+            Event::Bytes(connection, buffer) if connection.phase.get() == Phase::Open => {
+                if connection.is_paused.get() {
+                    *connection.paused_input.borrow_mut() = Some(buffer);
                     return;
                 }
                 self.counters.bytes_in.add(buffer.len() as u64);
-                station.on_net(now, NetEvent::Bytes { conn: talk.conn, bytes: &buffer }, self);
-                talk.give_back(buffer);
+                stage_group.on_net(now, NetEvent::Bytes { conn: connection.conn, bytes: &buffer }, self);
+                connection.return_buffer(buffer);
             }
-            Event::Bytes(talk, buffer) => talk.give_back(buffer),
-            Event::Resumed(talk) => {
-                let held = talk.held.borrow_mut().take();
-                if let Some(buffer) = held {
-                    self.on_event(now, Event::Bytes(talk, buffer), station);
+            Event::Bytes(connection, buffer) => connection.return_buffer(buffer),
+            Event::Resumed(connection) => {
+                let paused_input = connection.paused_input.borrow_mut().take();
+                if let Some(buffer) = paused_input {
+                    self.on_event(now, Event::Bytes(connection, buffer), stage_group);
                 }
             }
-            Event::Sent(talk, mut buffer, sent) => {
-                talk.sending.set(false);
-                match (talk.phase.get(), sent) {
+            Event::Sent(connection, mut buffer, result) => {
+                connection.is_sending.set(false);
+                match (connection.phase.get(), result) {
                     (Phase::Open, Ok(())) => {
                         self.counters.bytes_out.add(buffer.len() as u64);
                         buffer.clear();
-                        station.on_net(now, NetEvent::Sent { conn: talk.conn, buffer }, self);
+                        stage_group.on_net(now, NetEvent::Sent { conn: connection.conn, buffer }, self);
                     }
-                    // The reader then notices the end, and reports it.
-                    (Phase::Open, Err(_)) => talk.shutdown(libc::SHUT_RDWR),
-                    (Phase::Closing, _) => talk.part(),
+                    // The shutdown ends the reader task, which reports the close.
+                    (Phase::Open, Err(_)) => connection.shutdown(libc::SHUT_RDWR),
+                    (Phase::Closing, _) => connection.close_gracefully(),
                     (Phase::Dead, _) => {}
                 }
             }
-            Event::Ended(talk, why) => {
-                let was = talk.phase.replace(Phase::Dead);
-                talk.shutdown(libc::SHUT_RDWR);
-                self.talks.remove(&talk.conn.slot);
-                self.peers -= usize::from(talk.is_peer);
-                if let Some(at) = self.evicted.iter().position(|conn| *conn == talk.conn) {
-                    self.evicted.swap_remove(at);
-                } else if !talk.is_peer {
-                    self.clients.remove(talk.conn);
+            Event::Closed(connection, reason) => {
+                let old_phase = connection.phase.replace(Phase::Dead);
+                connection.shutdown(libc::SHUT_RDWR);
+                self.connections.remove(&connection.conn.slot);
+                self.peer_count -= usize::from(connection.is_peer);
+                if let Some(listener_id) = self.evicted.iter().position(|conn| *conn == connection.conn) {
+                    self.evicted.swap_remove(listener_id);
+                } else if !connection.is_peer {
+                    self.clients.remove(connection.conn);
                 }
-                self.free.push(talk.conn.slot);
-                if was == Phase::Open {
-                    station.on_net(now, NetEvent::Ended { conn: talk.conn, why }, self);
+                self.free_slots.push(connection.conn.slot);
+                if old_phase == Phase::Open {
+                    stage_group.on_net(now, NetEvent::Closed { conn: connection.conn, reason }, self);
                 }
             }
             Event::Datagrams(socket) => {
-                let mut come = std::mem::take(&mut self.come);
-                self.datagrams.receive(socket, &mut come);
-                if !come.is_empty() {
-                    let at = self.datagrams.name(socket);
-                    station.on_net(now, NetEvent::Datagrams { at, all: &come }, self);
+                let mut received = std::mem::take(&mut self.received);
+                self.datagrams.receive(socket, &mut received);
+                if !received.is_empty() {
+                    let listener_id = self.datagrams.listener(socket);
+                    stage_group.on_net(
+                        now,
+                        NetEvent::Datagrams { listener: listener_id, datagrams: &received },
+                        self,
+                    );
                 }
-                come.clear();
-                self.come = come;
+                received.clear();
+                self.received = received;
             }
             Event::Disk(event) => {
                 self.disk_pending.set(self.disk_pending.get() - 1);
-                station.on_disk(now, event, self);
+                stage_group.on_disk(now, event, self);
             }
         }
     }
 
     fn await_datagrams(&self, socket: usize) {
         // SAFETY: the socket stays open during the borrow.
-        let same = unsafe { BorrowedFd::borrow_raw(self.datagrams.fd(socket)) }.try_clone_to_owned();
-        if let Ok(same) = same {
+        let duplicate = unsafe { BorrowedFd::borrow_raw(self.datagrams.fd(socket)) }.try_clone_to_owned();
+        if let Ok(duplicate) = duplicate {
             // SAFETY: this descriptor has no other owner.
-            let same = unsafe { UdpSocket::from_raw_fd(same.into_raw_fd()) };
-            spawn_local(peek(socket, same, self.queue.clone())).detach();
+            let duplicate = unsafe { UdpSocket::from_raw_fd(duplicate.into_raw_fd()) };
+            spawn_local(watch_datagrams(socket, duplicate, self.queue.clone())).detach();
         }
     }
 
     fn client_count(&self) -> usize {
-        self.talks.len() - self.peers - self.evicted.len()
+        self.connections.len() - self.peer_count - self.evicted.len()
     }
 
     /// Evicts a client if the table is full.
-    fn make_room<S: Station>(&mut self, now: Nanos, station: &mut S) {
+    fn evict_if_full<S: StageGroup>(&mut self, now: Nanos, stage_group: &mut S) {
         if self.client_count() < self.connections_max || self.evicted.len() >= EVICTED_MAX {
             return;
         }
         let Some(conn) = self.clients.evict() else { return };
         self.counters.accepts_refused.add(1);
         self.evicted.push(conn);
-        let talk = self.talks[&conn.slot].clone();
-        talk.shutdown(libc::SHUT_RDWR);
-        if let Some(buffer) = talk.held.take() {
-            talk.give_back(buffer);
+        let connection = self.connections[&conn.slot].clone();
+        connection.shutdown(libc::SHUT_RDWR);
+        if let Some(buffer) = connection.paused_input.take() {
+            connection.return_buffer(buffer);
         }
-        if talk.phase.replace(Phase::Dead) == Phase::Open {
-            station.on_net(now, NetEvent::Ended { conn, why: Ended::Broken }, self);
+        if connection.phase.replace(Phase::Dead) == Phase::Open {
+            stage_group.on_net(now, NetEvent::Closed { conn, reason: CloseReason::Broken }, self);
         }
     }
 
     fn insert(&mut self, stream: TcpStream, is_peer: bool) -> Option<ConnId> {
         let (count, max) = match is_peer {
-            true => (self.peers, PEERS_MAX),
+            true => (self.peer_count, PEERS_MAX),
             false => (self.client_count(), self.connections_max),
         };
         if count >= max {
@@ -456,70 +467,70 @@ impl Executor {
         }
         // SAFETY: the stream owns the descriptor and outlives this borrow.
         let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-        socket::no_delay(fd);
+        socket::set_nodelay(fd);
         if !is_peer {
-            socket::hold_little(fd);
+            socket::limit_unsent(fd);
         }
-        let slot = self.free.pop().unwrap_or(self.talks.len() as u32);
+        let slot = self.free_slots.pop().unwrap_or(self.connections.len() as u32);
         self.generation = self.generation.wrapping_add(1);
         let conn = ConnId { slot, generation: self.generation };
-        let talk = Rc::new(Talk {
+        let connection = Rc::new(Connection {
             conn,
             stream: RefCell::new(stream),
             is_peer,
             phase: Cell::new(Phase::Open),
-            paused: Cell::new(false),
-            sending: Cell::new(false),
-            held: RefCell::default(),
-            seen: RefCell::default(),
-            reader: RefCell::default(),
+            is_paused: Cell::new(false),
+            is_sending: Cell::new(false),
+            paused_input: RefCell::default(),
+            returned_buffer: RefCell::default(),
+            reader_waker: RefCell::default(),
         });
-        self.talks.insert(slot, talk.clone());
+        self.connections.insert(slot, connection.clone());
         if is_peer {
-            self.peers += 1;
-            self.link_watch.watch(conn, talk.borrowed());
+            self.peer_count += 1;
+            self.link_monitor.watch(conn, connection.borrow_fd());
         }
-        spawn_local(receive(talk, self.queue.clone())).detach();
+        spawn_local(receive(connection, self.queue.clone())).detach();
         Some(conn)
     }
 
-    fn find(&self, conn: ConnId) -> Option<Rc<Talk>> {
-        let talk = self.talks.get(&conn.slot)?;
-        (talk.conn == conn && talk.phase.get() == Phase::Open).then(|| talk.clone())
+    fn find(&self, conn: ConnId) -> Option<Rc<Connection>> {
+        let connection = self.connections.get(&conn.slot)?;
+        (connection.conn == conn && connection.phase.get() == Phase::Open).then(|| connection.clone())
     }
 
     /// Runs a disk operation as a task, and queues its completion.
-    fn operate(&self, work: impl Future<Output = DiskEvent> + 'static) {
+    fn spawn_disk_op(&self, work: impl Future<Output = DiskEvent> + 'static) {
         self.disk_pending.set(self.disk_pending.get() + 1);
         let queue = self.queue.clone();
         spawn_local(async move { queue.push(Event::Disk(work.await)) }).detach();
     }
 
-    fn opener(&self, file: File) -> impl Future<Output = io::Result<Rc<DmaFile>>> + use<> {
+    fn open_file(&self, file: File) -> impl Future<Output = io::Result<Rc<DmaFile>>> + use<> {
         let (files, dir) =
             (self.files.clone(), self.dir.clone().expect("a station with a disk has a directory"));
         async move {
-            if let Some(open) = files.borrow().get(&file) {
-                return Ok(open.clone());
+            if let Some(handle) = files.borrow().get(&file) {
+                return Ok(handle.clone());
             }
             // With O_DSYNC a write completes when it is on stable media.
             let mut options = OpenOptions::new();
             options.read(true).write(true).custom_flags(libc::O_DSYNC);
-            let open = Rc::new(options.dma_open(dir.path().join(file.to_string())).await?);
+            let handle = Rc::new(options.dma_open(dir.path().join(file.to_string())).await?);
             // SAFETY: the file stays open during the borrow. The kernel treats a duplicate as the same open file, so pending
             // requests keep its lock.
-            let same = unsafe { BorrowedFd::borrow_raw(open.as_raw_fd()) }.try_clone_to_owned()?;
-            late_writes::announce(&same.into())?;
-            files.borrow_mut().insert(file, open.clone());
-            Ok(open)
+            let duplicate = unsafe { BorrowedFd::borrow_raw(handle.as_raw_fd()) }.try_clone_to_owned()?;
+            late_writes::lock_for_writing(&duplicate.into())?;
+            files.borrow_mut().insert(file, handle.clone());
+            Ok(handle)
         }
     }
 }
 
 impl Net for Executor {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        let Some(talk) = self.find(conn) else { return };
-        assert!(!talk.sending.replace(true), "a second send before the first came back");
+        let Some(connection) = self.find(conn) else { return };
+        assert!(!connection.is_sending.replace(true), "a second send before the first came back");
         let queue = self.queue.clone();
         spawn_local(async move {
             let mut sent = 0;
@@ -527,25 +538,29 @@ impl Net for Executor {
                 if sent == buffer.len() {
                     break Ok(());
                 }
-                let part = poll_fn(|cx| {
-                    AsyncWrite::poll_write(Pin::new(&mut *talk.stream.borrow_mut()), cx, &buffer[sent..])
+                let write = poll_fn(|cx| {
+                    AsyncWrite::poll_write(
+                        Pin::new(&mut *connection.stream.borrow_mut()),
+                        cx,
+                        &buffer[sent..],
+                    )
                 });
-                match part.await {
+                match write.await {
                     Ok(0) => break Err(io::ErrorKind::WriteZero.into()),
                     Ok(n) => sent += n,
                     Err(e) => break Err(e),
                 }
             };
-            queue.push(Event::Sent(talk, buffer, result));
+            queue.push(Event::Sent(connection, buffer, result));
         })
         .detach();
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
-        let Some(talk) = self.find(conn) else { return };
-        talk.paused.set(paused);
-        if !paused && talk.held.borrow().is_some() {
-            self.queue.push(Event::Resumed(talk));
+        let Some(connection) = self.find(conn) else { return };
+        connection.is_paused.set(paused);
+        if !paused && connection.paused_input.borrow().is_some() {
+            self.queue.push(Event::Resumed(connection));
         }
     }
 
@@ -554,32 +569,32 @@ impl Net for Executor {
     }
 
     fn abort(&mut self, conn: ConnId) {
-        self.find(conn).into_iter().for_each(|talk| talk.shutdown(libc::SHUT_RDWR));
+        self.find(conn).into_iter().for_each(|connection| connection.shutdown(libc::SHUT_RDWR));
         self.close(conn);
     }
 
     fn close(&mut self, conn: ConnId) {
-        let Some(talk) = self.find(conn) else { return };
-        talk.phase.set(Phase::Closing);
-        let held = talk.held.borrow_mut().take();
-        held.into_iter().for_each(|buffer| talk.give_back(buffer));
-        if !talk.sending.get() {
-            talk.part();
+        let Some(connection) = self.find(conn) else { return };
+        connection.phase.set(Phase::Closing);
+        let paused_input = connection.paused_input.borrow_mut().take();
+        paused_input.into_iter().for_each(|buffer| connection.return_buffer(buffer));
+        if !connection.is_sending.get() {
+            connection.close_gracefully();
         }
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {
-        let (queue, limit) = (self.queue.clone(), self.dial_limit);
+        let (queue, timeout) = (self.queue.clone(), self.dial_timeout);
         spawn_local(async move {
-            let dialled = TcpStream::connect_timeout(to, limit).await.map_err(io::Error::from);
-            queue.push(Event::Dialled(token, dialled));
+            let result = TcpStream::connect_timeout(to, timeout).await.map_err(io::Error::from);
+            queue.push(Event::Dialled(token, result));
         })
         .detach();
     }
 
-    fn send_datagrams(&mut self, by: ports::Listener, all: &Datagrams) {
-        if let Ok(Some(made)) = self.datagrams.send(by, all) {
-            self.await_datagrams(made);
+    fn send_datagrams(&mut self, listener: ports::Listener, datagrams: &Datagrams) {
+        if let Ok(Some(new_socket)) = self.datagrams.send(listener, datagrams) {
+            self.await_datagrams(new_socket);
         }
     }
 }

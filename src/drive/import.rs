@@ -1,22 +1,22 @@
-//! Makes the data directory of a new node whose state is imported.
+//! Creates the data directory of a new node from imported state.
 
 use std::sync::Arc;
 
 use quorate_base::{Block, ClusterId};
 use quorate_journal as journal;
 
-use super::serve::{founding, journal_error};
+use super::serve::{bootstrap_values, journal_error};
 use crate::config::Config;
 use crate::start::StartError;
-use crate::{Dir, Files, keep_out, room};
+use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
 /// `chunks` hold the cluster's first snapshot, at index 1.
 pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {
-    let mut media = Files::new(Arc::new(Dir::open(&config.data)?));
-    let (cluster, me, members, boot) = founding(config, false);
-    let params = room::of_new(config)?.params();
-    let made = journal::format_behind(&mut media, cluster, me, members, boot, &params, chunks);
-    made.map_err(|why| journal_error(config, why))?;
-    keep_out::make(&config.data);
+    let mut disk = FileDisk::new(Arc::new(DataDir::open(&config.data_dir)?));
+    let (cluster, member_id, members, boot) = bootstrap_values(config, false);
+    let params = disk_space::for_new_directory(config)?.params();
+    let result = journal::format_from_snapshot(&mut disk, cluster, member_id, members, boot, &params, chunks);
+    result.map_err(|error| journal_error(config, error))?;
+    blocker_files::create(&config.data_dir);
     Ok(cluster)
 }

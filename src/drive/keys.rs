@@ -1,131 +1,142 @@
-//! Certificates and keys for a node's connections: read at the start, and again when the files change. Existing connections stay
-//! open, except those of peers whose certificate was revoked.
+//! Certificates and keys for a node's connections. They are loaded at startup and reloaded when the files change. A reload keeps
+//! existing connections open, except those of peers whose certificate was revoked.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_base::ports::Listener;
-use quorate_doors::{Tls, listener};
-use quorate_tls::{self as tls, BadTls, Names, Papers, Shown, Trust};
+use quorate_doors::{TlsMode, listener};
+use quorate_tls::{self as tls, AllowedNames, CertInfo, Credentials, TlsError, TrustStore};
 use rustls::{ClientConfig, ServerConfig};
 
-use crate::config::{ByHost, Clients, Config};
+use crate::config::{ClientAuth, Config, HostTls};
 use crate::reload::Reloader;
 
-/// `None`: without TLS.
+/// The rustls configuration for each kind of connection. `None` means plaintext.
 #[derive(Default)]
-pub struct Keys {
+pub struct TlsConfigs {
     doors: Option<Arc<ServerConfig>>,
-    /// The same for doors that also speak HTTP/2.
+    /// Like `doors`, for listeners that also serve HTTP/2.
     http2: Option<Arc<ServerConfig>>,
-    /// Also accepts clients without a certificate: a table of rights says what they may do.
+    /// For the admin port. Also accepts clients without a certificate, which a permission table restricts. With `HostTls` it
+    /// equals `doors`.
     pub admin: Option<Arc<ServerConfig>>,
     peers: Option<Arc<ServerConfig>>,
-    pub dials: Option<Arc<ClientConfig>>,
-    /// Verifies the certificates of peers. `None`: peers do not identify themselves by certificates.
-    pub trust: Option<Arc<Trust>>,
-    pub shown: Vec<Shown>,
+    pub outbound: Option<Arc<ClientConfig>>,
+    /// Verifies the certificates of peers. `None` if peers do not authenticate with certificates.
+    pub trust: Option<Arc<TrustStore>>,
+    pub cert_info: Vec<CertInfo>,
 }
 
-impl Keys {
-    pub fn of(&self, at: Listener) -> Option<&Arc<ServerConfig>> {
-        match listener(at) {
+impl TlsConfigs {
+    pub fn for_listener(&self, listener_id: Listener) -> Option<&Arc<ServerConfig>> {
+        match listener(listener_id) {
             None => self.peers.as_ref(),
-            Some(spec) if spec.tls == Tls::Off => None,
+            Some(spec) if spec.tls == TlsMode::Off => None,
             Some(spec) if spec.http2 => self.http2.as_ref(),
             Some(_) => self.doors.as_ref(),
         }
     }
 
-    /// Reads the files, and checks that they match each other and are issued to this node. `None`: the configuration names none.
-    fn read(config: &Config) -> Result<Option<Keys>, BadTls> {
-        if let Some(by_host) = &config.by_host {
-            return Keys::by_host(by_host).map(Some);
+    /// Reads the files, and checks that they match each other and are issued to this node. Returns `None` if TLS is not
+    /// configured.
+    fn read(config: &Config) -> Result<Option<TlsConfigs>, TlsError> {
+        if let Some(host_tls) = &config.host_tls {
+            return TlsConfigs::from_host_tls(host_tls).map(Some);
         }
-        let Some((paths, clients)) = &config.tls else { return Ok(None) };
-        let papers = Papers::load(paths)?;
-        papers.check()?;
-        if config.members.len() > 1 && !papers.nodes().contains(&config.node) {
-            let why = format!(
+        let Some((options, clients)) = &config.tls else { return Ok(None) };
+        let credentials = Credentials::load(options)?;
+        credentials.check()?;
+        if config.members.len() > 1 && !credentials.node_ids().contains(&config.node) {
+            let reason = format!(
                 "peers will not accept it for node {}: it lacks the name {}; issue a certificate with exactly this subject \
                  alternative name (DNS): a wildcard names no node",
                 config.node,
                 tls::node_name(config.node)
             );
-            return Err(BadTls { file: paths.cert.clone(), why });
+            return Err(TlsError { file: options.cert.clone(), reason });
         }
-        Ok(Some(Keys {
-            doors: Some(papers.server(*clients == Clients::Required, false)?),
-            http2: Some(papers.server(*clients == Clients::Required, true)?),
-            admin: Some(papers.server(false, false)?),
-            peers: Some(papers.server(true, false)?),
-            dials: Some(papers.client(&Names::Node)?),
-            trust: papers.trust(),
-            shown: papers.shown(),
+        Ok(Some(TlsConfigs {
+            doors: Some(credentials.server_config(*clients == ClientAuth::Required, false)?),
+            http2: Some(credentials.server_config(*clients == ClientAuth::Required, true)?),
+            admin: Some(credentials.server_config(false, false)?),
+            peers: Some(credentials.server_config(true, false)?),
+            outbound: Some(credentials.client_config(&AllowedNames::Node)?),
+            trust: credentials.trust(),
+            cert_info: credentials.describe(),
         }))
     }
 
-    fn by_host(ByHost { clients, demands, peers }: &ByHost) -> Result<Keys, BadTls> {
-        let mut keys = Keys::default();
-        if let Some(paths) = clients {
-            let papers = Papers::load(paths)?;
-            let required = *demands == Clients::Required;
-            (keys.doors, keys.http2) =
-                (Some(papers.server(required, false)?), Some(papers.server(required, true)?));
-            (keys.admin, keys.shown) = (keys.doors.clone(), papers.shown());
+    fn from_host_tls(HostTls { clients, client_auth, peers }: &HostTls) -> Result<TlsConfigs, TlsError> {
+        let mut keys = TlsConfigs::default();
+        if let Some(options) = clients {
+            let credentials = Credentials::load(options)?;
+            let require_cert = *client_auth == ClientAuth::Required;
+            (keys.doors, keys.http2) = (
+                Some(credentials.server_config(require_cert, false)?),
+                Some(credentials.server_config(require_cert, true)?),
+            );
+            (keys.admin, keys.cert_info) = (keys.doors.clone(), credentials.describe());
         }
-        if let Some(paths) = peers {
-            let papers = Papers::load(paths)?;
-            (keys.peers, keys.dials) =
-                (Some(papers.server(true, false)?), Some(papers.client(&paths.names)?));
-            keys.trust = papers.trust();
-            keys.shown.extend(
-                papers.shown().into_iter().filter(|shown| !keys.shown.contains(shown)).collect::<Vec<_>>(),
+        if let Some(options) = peers {
+            let credentials = Credentials::load(options)?;
+            (keys.peers, keys.outbound) = (
+                Some(credentials.server_config(true, false)?),
+                Some(credentials.client_config(&options.allowed_names)?),
+            );
+            keys.trust = credentials.trust();
+            keys.cert_info.extend(
+                credentials
+                    .describe()
+                    .into_iter()
+                    .filter(|cert_info| !keys.cert_info.contains(cert_info))
+                    .collect::<Vec<_>>(),
             );
         }
         Ok(keys)
     }
 }
 
-/// The keys in force, for all loops and the admin door.
+/// The current TLS configuration, shared by all event loops and the admin server.
 pub struct KeyRing {
-    now: Mutex<Arc<Keys>>,
+    current: Mutex<Arc<TlsConfigs>>,
     /// Incremented with each change.
-    edition: AtomicU64,
+    version: AtomicU64,
 }
 
 impl KeyRing {
-    pub fn now(&self) -> Arc<Keys> {
-        self.now.lock().expect("the mutex is not poisoned").clone()
+    pub fn current(&self) -> Arc<TlsConfigs> {
+        self.current.lock().expect("the mutex is not poisoned").clone()
     }
 
-    pub fn edition(&self) -> u64 {
-        self.edition.load(Ordering::Acquire)
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
     }
 
-    /// `None`: the configuration names no files.
-    pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, BadTls> {
-        let ring = |keys| KeyRing { now: Mutex::new(Arc::new(keys)), edition: AtomicU64::new(0) };
-        Ok(Keys::read(config)?.map(|keys| Arc::new(ring(keys))))
+    /// Returns `None` if TLS is not configured.
+    pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
+        let key_ring = |keys| KeyRing { current: Mutex::new(Arc::new(keys)), version: AtomicU64::new(0) };
+        Ok(TlsConfigs::read(config)?.map(|keys| Arc::new(key_ring(keys))))
     }
 
-    /// Reads the keys again when their files change.
-    pub fn again(self: &Arc<KeyRing>, config: &Config) -> Reloader {
-        let by_host = config.by_host.iter().flat_map(|by_host| [&by_host.clients, &by_host.peers]).flatten();
-        let paths = by_host.chain(config.tls.iter().map(|(paths, _)| paths));
-        let files = paths.flat_map(|paths| paths.files().map(Path::to_owned)).collect();
-        let (ring, config) = (self.clone(), config.clone());
-        Reloader::new(files, move || ring.renew(&config).map_err(|why| why.to_string()))
+    /// Returns a `Reloader` that reloads the keys when their files change.
+    pub fn reloader(self: &Arc<KeyRing>, config: &Config) -> Reloader {
+        let host_tls =
+            config.host_tls.iter().flat_map(|host_tls| [&host_tls.clients, &host_tls.peers]).flatten();
+        let options = host_tls.chain(config.tls.iter().map(|(options, _)| options));
+        let files = options.flat_map(|options| options.files().map(Path::to_owned)).collect();
+        let (key_ring, config) = (self.clone(), config.clone());
+        Reloader::new(files, move || key_ring.reload(&config).map_err(|error| error.to_string()))
     }
 
-    fn renew(&self, config: &Config) -> Result<(), BadTls> {
-        let keys = Keys::read(config)?.expect("there were some at the start");
-        for Shown { what, file, name, until } in &keys.shown {
-            tracing::info!("read again: {}, {what} of {name:?}, until {until}", file.display());
+    fn reload(&self, config: &Config) -> Result<(), TlsError> {
+        let keys = TlsConfigs::read(config)?.expect("there were some at the start");
+        for CertInfo { kind, file, name, expires_at } in &keys.cert_info {
+            tracing::info!("read again: {}, {kind} of {name:?}, until {expires_at}", file.display());
         }
-        *self.now.lock().expect("the mutex is not poisoned") = Arc::new(keys);
-        self.edition.fetch_add(1, Ordering::Release);
+        *self.current.lock().expect("the mutex is not poisoned") = Arc::new(keys);
+        self.version.fetch_add(1, Ordering::Release);
         Ok(())
     }
 }

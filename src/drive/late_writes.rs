@@ -1,9 +1,9 @@
 //! Writes that outlive their process.
 //!
-//! A direct write that was handed to a device completes even if the process is killed meanwhile. The lock of the directory does
-//! not cover this: it is released when the process ends. So a process that writes to a file holds a shared lock on it, through
-//! the same open file that it writes with. The kernel keeps that file open and locked until its last request has ended. A
-//! successor that gets an exclusive lock knows that no more writes will land.
+//! A direct write that has reached the device completes even if the process is killed meanwhile. The directory lock does not
+//! protect against this, because it is released when the process exits. A writer therefore holds a shared lock on each file,
+//! through the same open file description that it writes to. The kernel keeps that file open and locked until its last request
+//! has completed. Once the next process obtains an exclusive lock, no earlier write can still land.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -11,51 +11,50 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Devices answer within half a minute, or their driver gives up the request.
-pub const BOUND: Duration = Duration::from_secs(60);
-const TOLD_AFTER: Duration = Duration::from_secs(1);
+/// A device completes a request within 30 s, or its driver aborts the request.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const WARN_AFTER: Duration = Duration::from_secs(1);
 
-/// Marks an open file as one that is used for writing.
-pub fn announce(file: &File) -> io::Result<()> {
+/// Takes the shared lock that makes `wait_for_writers` wait for this open file.
+pub fn lock_for_writing(file: &File) -> io::Result<()> {
     file.try_lock_shared().map_err(io::Error::from)
 }
 
-/// Waits until no process has the file open for writing, and flushes it: the next read then returns what would survive a power
-/// cut.
-pub fn outlast(path: &Path, bound: Duration) -> io::Result<()> {
-    let (file, begun, mut told) = (File::open(path)?, Instant::now(), false);
+/// Waits until no writer holds a lock on the file, then syncs it. Later reads return only data that would survive a power loss.
+pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
+    let (file, started_at, mut has_warned) = (File::open(path)?, Instant::now(), false);
     loop {
         match file.try_lock() {
             Ok(()) => return file.sync_all(), // Closing the file releases the lock.
-            Err(TryLockError::Error(why)) => return Err(why),
+            Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) => {}
         }
-        let waited = begun.elapsed();
-        if waited >= bound {
+        let waited = started_at.elapsed();
+        if waited >= timeout {
             return Err(io::Error::other(format!(
                 "{} still writes to {} after {} s, so it cannot be read yet. If that process has ended, its device does \
                  not answer: see `dmesg`; if it runs, stop it",
-                holder(&file),
+                lock_holder(&file),
                 path.display(),
                 waited.as_secs()
             )));
         }
-        if waited >= TOLD_AFTER && !std::mem::replace(&mut told, true) {
-            tracing::warn!("waiting for writes of {} to {}", holder(&file), path.display());
+        if waited >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("waiting for writes of {} to {}", lock_holder(&file), path.display());
         }
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// The process that holds the lock, if the kernel tells.
-fn holder(file: &File) -> String {
+/// Describes the process that holds the lock, with its pid if `/proc/locks` lists it.
+fn lock_holder(file: &File) -> String {
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-    let inode = file.metadata().map_or(0, |data| data.ino());
-    // `12: FLOCK  ADVISORY  READ 4711 fe:00:131 0 EOF`
+    let inode = file.metadata().map_or(0, |metadata| metadata.ino());
+    // Example line: `12: FLOCK  ADVISORY  READ 4711 fe:00:131 0 EOF`
     let owner = locks.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(4);
-        let (pid, place) = (words.next()?, words.next()?);
-        (place.rsplit(':').next()?.parse() == Ok(inode)).then_some(pid)
+        let (pid, file_id) = (words.next()?, words.next()?);
+        (file_id.rsplit(':').next()?.parse() == Ok(inode)).then_some(pid)
     });
     owner.map_or("an earlier process".to_owned(), |pid| format!("process {pid}"))
 }
@@ -67,96 +66,96 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::sync::Arc;
 
-    use quorate_base::ports::{File as Name, Media};
+    use quorate_base::ports::{BlockingDisk, File as Name};
     use quorate_base::{Block, BlockMut, PAGE};
 
     use super::*;
-    use crate::{Dir, Files};
+    use crate::{DataDir, FileDisk};
 
-    fn scratch() -> tempfile::TempDir {
+    fn scratch_dir() -> tempfile::TempDir {
         tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
     }
 
     /// Regression: a new process read the log before the last write of its killed predecessor had landed.
     #[test]
     fn opening_a_directory_waits_for_the_writes_of_a_dead_process() {
-        let at = scratch();
-        let dir = Arc::new(Dir::open(at.path()).unwrap());
-        let mut media = Files::new(dir.clone());
-        media.create(Name::Segment(0), 8192).unwrap();
-        // For a killed process with a pending request, the kernel keeps only the open file.
-        let under_way = dir.open_file(Name::Segment(0)).unwrap();
-        drop((media, dir));
-        let landing = std::thread::spawn(move || {
+        let temp_dir = scratch_dir();
+        let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
+        let mut disk = FileDisk::new(dir.clone());
+        disk.create(Name::Segment(0), 8192).unwrap();
+        // Simulate a killed process with a pending request, of which only the open file remains.
+        let open_file = dir.open_file(Name::Segment(0)).unwrap();
+        drop((disk, dir));
+        let late_writer = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(300));
-            under_way.write_all_at(Block::copy_of(&[7; PAGE]).padded(), 0).unwrap();
+            open_file.write_all_at(Block::from_slice(&[7; PAGE]).padded(), 0).unwrap();
         });
-        let mut successor = Files::new(Arc::new(Dir::open(at.path()).unwrap()));
-        successor.settle().unwrap();
+        let mut successor = FileDisk::new(Arc::new(DataDir::open(temp_dir.path()).unwrap()));
+        successor.wait_for_prior_writes().unwrap();
         let mut page = BlockMut::zeroed(PAGE);
         successor.read(Name::Segment(0), 0, page.bytes_mut()).unwrap();
         assert_eq!(page.bytes_mut()[..], [7; PAGE], "read before the last write had landed");
-        landing.join().unwrap();
+        late_writer.join().unwrap();
     }
 
     #[test]
     fn a_write_that_never_completes_is_reported() {
-        let at = scratch();
-        let path = at.path().join("segment-00000");
+        let temp_dir = scratch_dir();
+        let path = temp_dir.path().join("segment-00000");
         std::fs::write(&path, [0; PAGE]).unwrap();
         let holder = File::options().write(true).open(&path).unwrap();
-        announce(&holder).unwrap();
-        let why = outlast(&path, Duration::from_millis(20)).unwrap_err().to_string();
-        let me = format!("process {} still writes to {}", std::process::id(), path.display());
-        assert!(why.contains(&me), "{why}");
+        lock_for_writing(&holder).unwrap();
+        let error = wait_for_writers(&path, Duration::from_millis(20)).unwrap_err().to_string();
+        let expected = format!("process {} still writes to {}", std::process::id(), path.display());
+        assert!(error.contains(&expected), "{error}");
         drop(holder);
-        outlast(&path, Duration::from_millis(20)).unwrap();
+        wait_for_writers(&path, Duration::from_millis(20)).unwrap();
     }
 
-    const CHILD: &str = "QUORATE_TEST_DIES_WRITING";
-    const PIECE: usize = 1 << 20;
-    const PIECES: u64 = 64;
+    const CHILD_ENV: &str = "QUORATE_TEST_DIES_WRITING";
+    const CHUNK_BYTES: usize = 1 << 20;
+    const CHUNK_COUNT: u64 = 64;
 
-    /// On the running kernel: requests of a ring outlive their process, and keep their file locked until they end.
+    /// Checks on the real kernel that io_uring requests outlive their process and keep their file locked until they complete.
     #[test]
     fn requests_of_a_killed_process_keep_its_files_locked() {
-        if let Some(path) = std::env::var_os(CHILD) {
-            die_writing(Path::new(&path));
+        if let Some(path) = std::env::var_os(CHILD_ENV) {
+            crash_while_writing(Path::new(&path));
         }
-        let at = scratch();
-        let dir = Dir::open(at.path()).unwrap();
-        dir.create(Name::Segment(0), PIECES * PIECE as u64).unwrap();
+        let temp_dir = scratch_dir();
+        let dir = DataDir::open(temp_dir.path()).unwrap();
+        dir.create(Name::Segment(0), CHUNK_COUNT * CHUNK_BYTES as u64).unwrap();
         drop(dir);
-        let path = at.path().join("segment-00000");
+        let path = temp_dir.path().join("segment-00000");
         let name = "late_writes::tests::requests_of_a_killed_process_keep_its_files_locked";
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let ended = child.args(["--exact", name]).env(CHILD, &path).output().unwrap().status;
-        assert_eq!(ended.signal(), Some(libc::SIGKILL));
+        let status = child.args(["--exact", name]).env(CHILD_ENV, &path).output().unwrap().status;
+        assert_eq!(status.signal(), Some(libc::SIGKILL));
         let file = File::open(&path).unwrap();
         let was_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         drop(file);
-        let begun = Instant::now();
-        outlast(&path, BOUND).unwrap();
-        let waited = begun.elapsed();
+        let started_at = Instant::now();
+        wait_for_writers(&path, WAIT_TIMEOUT).unwrap();
+        let waited = started_at.elapsed();
         let before = std::fs::read(&path).unwrap();
         std::thread::sleep(Duration::from_millis(100));
         assert!(before == std::fs::read(&path).unwrap(), "a write has landed after the last one had ended");
-        let landed = before.chunks(PIECE).filter(|piece| piece[0] == 9).count();
+        let completed_writes = before.chunks(CHUNK_BYTES).filter(|chunk| chunk[0] == 9).count();
         println!(
-            "locked at the process' end: {was_locked}, for {waited:?}; {landed} of {PIECES} writes have landed"
+            "locked at the process' end: {was_locked}, for {waited:?}; {completed_writes} of {CHUNK_COUNT} writes have landed"
         );
     }
 
-    fn die_writing(path: &Path) -> ! {
+    fn crash_while_writing(path: &Path) -> ! {
         use std::os::unix::fs::OpenOptionsExt;
         let file = File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path).unwrap();
-        announce(&file).unwrap();
-        let mut ring = io_uring::IoUring::new(PIECES as u32).unwrap();
-        let block = Block::copy_of(&vec![9; PIECE]);
-        for nth in 0..PIECES {
+        lock_for_writing(&file).unwrap();
+        let mut ring = io_uring::IoUring::new(CHUNK_COUNT as u32).unwrap();
+        let block = Block::from_slice(&vec![9; CHUNK_BYTES]);
+        for index in 0..CHUNK_COUNT {
             let fd = io_uring::types::Fd(file.as_raw_fd());
-            let write = io_uring::opcode::Write::new(fd, block.padded().as_ptr(), PIECE as u32)
-                .offset(nth * PIECE as u64)
+            let write = io_uring::opcode::Write::new(fd, block.padded().as_ptr(), CHUNK_BYTES as u32)
+                .offset(index * CHUNK_BYTES as u64)
                 .rw_flags(libc::RWF_DSYNC);
             // SAFETY: block and file live until the process ends, and the kernel keeps the pages for pending requests.
             unsafe { ring.submission().push(&write.build()).unwrap() };

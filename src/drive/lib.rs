@@ -1,4 +1,4 @@
-//! The server's runtime: its clock, sockets, files and threads. This crate knows no client protocol.
+//! The server's runtime: its clock, sockets, files and threads. This crate is independent of the client protocols.
 //!
 //! Start with [`serve()`], which takes a [`config::Config`], opens the data directory and runs a node. [`run`] runs the
 //! stages of one thread on an event loop. That loop uses io_uring or, where io_uring is forbidden, epoll and helper threads.
@@ -6,7 +6,8 @@
 //! operator's HTTP API.
 
 pub mod admin;
-mod bell;
+mod blocker_files;
+mod blocking_disk;
 pub mod budget;
 mod client_table;
 mod clock;
@@ -15,60 +16,62 @@ pub mod config;
 mod contract;
 mod datagrams;
 mod dir;
+pub mod disk_space;
 mod event_loop;
+mod file_worker;
 #[cfg(feature = "glommio")]
 mod glommio;
-mod guard;
 mod import;
-mod keep_out;
 mod kernel;
 mod keys;
 mod late_writes;
-mod link_watch;
-mod media;
+mod link_monitor;
 mod memory;
+mod metric_sources;
 pub mod mover;
-mod names;
+mod peer_query;
 mod probes;
-mod question;
 mod reload;
-pub mod room;
+mod resolver;
 mod round;
 mod serve;
 mod setup;
-mod slow;
 mod socket;
-mod sources;
 mod start;
 mod threads;
+mod tls_layer;
+mod waker;
 
 use std::io;
 
-pub use bell::Doorbell;
+pub use blocking_disk::FileDisk;
 pub use clock::{now, wall_ms};
-pub use dir::{Dir, DirError};
+pub use dir::{DataDir, DirError};
 pub use import::import;
-pub use kernel::extras as ring_extras;
-pub use media::Files;
-pub use memory::{heed, touch_ahead, tuning, use_huge_pages};
+pub use kernel::optional_features as ring_extras;
+pub use memory::{check_heap_growth, start_prefault_thread, tunables_env, use_huge_pages};
+pub use peer_query::{QueryTarget, query_peer};
 pub use probes::start as probe;
-pub use question::{Whom, ask};
-use quorate_pipeline::station::Station;
+use quorate_pipeline::stage_group::StageGroup;
 pub use reload::Reloader;
-pub use serve::{Reread, draw_cluster, format, format_over, owner, random, serve, serve_with};
-pub use setup::Setup;
-pub use start::{StartError, door_name, files_wanted, locked_bytes, probe_ring, secrets};
-pub use threads::{Threads, block_signals};
+pub use serve::{
+    PermissionsSource, data_dir_owner, format, format_from_snapshot, random, random_cluster_id, serve,
+    serve_with,
+};
+pub use setup::LoopSetup;
+pub use start::{StartError, door_name, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
+pub use threads::{LoopThreads, block_signals};
+pub use waker::LoopWaker;
 
 use crate::config::Runtime;
 
-/// Runs a station on this thread until it is done, and returns it.
-pub fn run<S: Station>(runtime: Runtime, setup: Setup, station: S) -> io::Result<S> {
+/// Runs a stage group on this thread until it finishes, and returns the group.
+pub fn run<S: StageGroup>(runtime: Runtime, setup: LoopSetup, stage_group: S) -> io::Result<S> {
     match runtime {
-        Runtime::Ring => event_loop::run(kernel::Ring::open, setup, station),
-        Runtime::Poll => event_loop::run(kernel::Poll::open, setup, station),
+        Runtime::Ring => event_loop::run(kernel::Ring::open, setup, stage_group),
+        Runtime::Poll => event_loop::run(kernel::Epoll::open, setup, stage_group),
         #[cfg(feature = "glommio")]
-        Runtime::Glommio => glommio::run(setup, station),
+        Runtime::Glommio => glommio::run(setup, stage_group),
         #[cfg(not(feature = "glommio"))]
         Runtime::Glommio => Err(io::Error::other(crate::config::NO_GLOMMIO)),
     }

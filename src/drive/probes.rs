@@ -1,4 +1,4 @@
-//! Probes of other hosts. Each takes a thread while it runs: it waits most of the time, and loops must not wait with it.
+//! Runs probes of other hosts, such as health checks. A probe uses blocking I/O, so it runs on a thread outside the event loops.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -10,46 +10,55 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_doors::probe::{Cancel, Event, Place, Probe, RUNNING_MAX, Reach, Step, Tls};
+use quorate_doors::probe::{
+    AddressPolicy, CancelToken, Endpoint, Event, Probe, RUNNING_MAX, Step, TlsOptions,
+};
 use quorate_tls::{self as tls, Socket};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustls::ClientConfig;
 
-const STACK: usize = 256 << 10;
+const STACK_BYTES: usize = 256 << 10;
 /// The limit on the output read from a program.
 const OUTPUT_MAX: u64 = 64 << 10;
 
 #[derive(Default)]
-struct Queue {
+struct ProbeQueue {
     waiting: VecDeque<Probe>,
     threads: usize,
 }
 
-static QUEUE: Mutex<Queue> = Mutex::new(Queue { waiting: VecDeque::new(), threads: 0 });
+static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { waiting: VecDeque::new(), threads: 0 });
 
-/// Returns at once; `done` is called with the result.
+/// Starts a probe in the background. The probe's `on_done` callback receives the result.
 pub fn start(probe: Probe) {
-    if probe.talk.is_long() {
-        let started =
-            std::thread::Builder::new().name("forward".into()).stack_size(STACK).spawn(|| carry_out(probe));
-        return started
-            .map_or_else(|why| tracing::warn!("cannot start a thread to forward a request: {why}"), drop);
+    if probe.protocol.is_long_running() {
+        let spawned = std::thread::Builder::new()
+            .name("forward".into())
+            .stack_size(STACK_BYTES)
+            .spawn(|| run_probe(probe));
+        return spawned.map_or_else(
+            |error| tracing::warn!("cannot start a thread to forward a request: {error}"),
+            drop,
+        );
     }
     let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
     queue.waiting.push_back(probe);
     if queue.threads < RUNNING_MAX {
-        let started = std::thread::Builder::new().name("probe".into()).stack_size(STACK).spawn(work);
-        match started {
+        let spawned =
+            std::thread::Builder::new().name("probe".into()).stack_size(STACK_BYTES).spawn(run_worker);
+        match spawned {
             Ok(_) => queue.threads += 1,
-            Err(why) => {
-                tracing::warn!("cannot start a thread for a check, so the check waits for a free one: {why}")
+            Err(error) => {
+                tracing::warn!(
+                    "cannot start a thread for a check, so the check waits for a free one: {error}"
+                )
             }
         }
     }
 }
 
-fn work() {
+fn run_worker() {
     loop {
         let mut queue = QUEUE.lock().expect("the mutex is not poisoned");
         let Some(probe) = queue.waiting.pop_front() else {
@@ -57,42 +66,43 @@ fn work() {
             return;
         };
         drop(queue);
-        carry_out(probe);
+        run_probe(probe);
     }
 }
 
-enum Line {
+enum Connection {
     None,
     Stream(Box<Socket>),
     Datagrams(UdpSocket),
 }
 
-/// Ends the waits of a cancelled probe by shutting down its socket.
+/// Interrupts the blocking calls of a cancelled probe by shutting down its socket.
 struct Interrupter {
-    cancel: Option<Cancel>,
+    cancel: Option<CancelToken>,
     socket: Option<Arc<OwnedFd>>,
-    /// Dropping it ends the thread of `shut_down_at`.
+    /// Dropping this sender stops the timer thread of `shut_down_at`.
     timer: Option<mpsc::Sender<()>>,
 }
 
 impl Interrupter {
     fn is_cancelled(&self) -> bool {
-        self.cancel.as_ref().is_some_and(Cancel::is_cancelled)
+        self.cancel.as_ref().is_some_and(CancelToken::is_cancelled)
     }
 
-    /// TLS reads many times for one record, so a target that sends it slowly would never reach the socket's timeout.
-    fn shut_down_at(&mut self, end: Instant) -> std::io::Result<()> {
+    /// Shuts the socket down at `deadline`. TLS may read many times for one record, so a target that trickles a record would
+    /// never trigger the socket's timeout.
+    fn shut_down_at(&mut self, deadline: Instant) -> std::io::Result<()> {
         let Some(socket) = self.socket.clone() else { return Ok(()) };
-        let (timer, stopped) = mpsc::channel();
+        let (timer, stop_signal) = mpsc::channel();
         self.timer = Some(timer);
         let wait = move || {
-            if stopped.recv_timeout(end.saturating_duration_since(Instant::now()))
+            if stop_signal.recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 == Err(RecvTimeoutError::Timeout)
             {
                 let _ = net::shutdown(socket, Shutdown::Both);
             }
         };
-        std::thread::Builder::new().name("probe-timer".into()).stack_size(STACK).spawn(wait).map(drop)
+        std::thread::Builder::new().name("probe-timer".into()).stack_size(STACK_BYTES).spawn(wait).map(drop)
     }
 
     fn watch(&mut self, socket: impl AsFd) -> std::io::Result<()> {
@@ -105,219 +115,235 @@ impl Interrupter {
     }
 }
 
-fn carry_out(Probe { mut talk, timeout, reach, cancel, done }: Probe) {
+fn run_probe(Probe { mut protocol, timeout, policy, cancel, on_done }: Probe) {
     let mut interrupter = Interrupter { cancel, socket: None, timer: None };
-    let mut end = Instant::now() + Duration::from_nanos(timeout.0);
-    let (mut line, mut step, mut buffer) = (Line::None, talk.go_on(Event::Begins), vec![0; 16 << 10]);
+    let mut deadline = Instant::now() + Duration::from_nanos(timeout.0);
+    let (mut conn, mut step, mut buffer) =
+        (Connection::None, protocol.on_event(Event::Started), vec![0; 16 << 10]);
     while !interrupter.is_cancelled() {
-        if talk.is_long() {
-            end = Instant::now() + Duration::from_nanos(timeout.0);
+        if protocol.is_long_running() {
+            deadline = Instant::now() + Duration::from_nanos(timeout.0);
         }
-        let left = end.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         step = match step {
-            Step::Done(status, output) => return done(status, output),
-            _ if left.is_zero() => talk.go_on(Event::Silence),
-            Step::Connect(place) => match connect(&place, &reach, left, &mut interrupter) {
+            Step::Done(status, output) => return on_done(status, output),
+            _ if remaining.is_zero() => protocol.on_event(Event::TimedOut),
+            Step::Connect(endpoint) => match connect(&endpoint, &policy, remaining, &mut interrupter) {
                 Ok(connected) => {
-                    line = connected;
-                    talk.go_on(Event::Connected)
+                    conn = connected;
+                    protocol.on_event(Event::Connected)
                 }
-                Err((why, answers)) => talk.go_on(Event::Failed { why, answers }),
+                Err((error, is_reachable)) => {
+                    protocol.on_event(Event::Failed { reason: error, is_reachable })
+                }
             },
-            Step::Say(bytes) => {
-                match say(&mut line, &bytes, left).and_then(|()| hear(&mut line, &mut buffer, left)) {
-                    Ok(length) => talk.go_on(heard(&line, &buffer[..length])),
-                    Err(why) => talk.go_on(failed(&why)),
+            Step::Send(bytes) => {
+                match send(&mut conn, &bytes, remaining)
+                    .and_then(|()| receive(&mut conn, &mut buffer, remaining))
+                {
+                    Ok(length) => protocol.on_event(received_event(&conn, &buffer[..length])),
+                    Err(error) => protocol.on_event(error_event(&error)),
                 }
             }
-            Step::Listen => match hear(&mut line, &mut buffer, left) {
-                Ok(length) => talk.go_on(heard(&line, &buffer[..length])),
-                Err(why) => talk.go_on(failed(&why)),
+            Step::Receive => match receive(&mut conn, &mut buffer, remaining) {
+                Ok(length) => protocol.on_event(received_event(&conn, &buffer[..length])),
+                Err(error) => protocol.on_event(error_event(&error)),
             },
-            Step::Run(args) => match run(&args, Duration::from_nanos(timeout.0), || {
-                Instant::now() < end && !interrupter.is_cancelled()
+            Step::Exec(args) => match run_program(&args, Duration::from_nanos(timeout.0), || {
+                Instant::now() < deadline && !interrupter.is_cancelled()
             }) {
-                Ok((code, output)) => talk.go_on(Event::Exited(code, &output)),
-                Err(why) => talk.go_on(Event::Failed { why, answers: true }),
+                Ok((code, output)) => protocol.on_event(Event::Exited(code, &output)),
+                Err(error) => protocol.on_event(Event::Failed { reason: error, is_reachable: true }),
             },
         };
     }
 }
 
-fn heard<'a>(line: &Line, bytes: &'a [u8]) -> Event<'a> {
-    if bytes.is_empty() && !matches!(line, Line::Datagrams(_)) { Event::Ended } else { Event::Heard(bytes) }
+fn received_event<'a>(conn: &Connection, bytes: &'a [u8]) -> Event<'a> {
+    if bytes.is_empty() && !matches!(conn, Connection::Datagrams(_)) {
+        Event::Closed
+    } else {
+        Event::Received(bytes)
+    }
 }
 
-fn failed(why: &std::io::Error) -> Event<'static> {
-    match why.kind() {
-        ErrorKind::WouldBlock | ErrorKind::TimedOut => Event::Silence,
-        ErrorKind::ConnectionReset => Event::Ended,
-        _ => Event::Failed { why: words(why), answers: true },
+fn error_event(error: &std::io::Error) -> Event<'static> {
+    match error.kind() {
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => Event::TimedOut,
+        ErrorKind::ConnectionReset => Event::Closed,
+        _ => Event::Failed { reason: describe_error(error), is_reachable: true },
     }
 }
 
 /// Formats an error with Go's wording, which users know from Consul.
-fn words(why: &std::io::Error) -> String {
-    match why.kind() {
+fn describe_error(error: &std::io::Error) -> String {
+    match error.kind() {
         ErrorKind::ConnectionRefused => "connect: connection refused".into(),
         ErrorKind::TimedOut | ErrorKind::WouldBlock => "i/o timeout".into(),
         ErrorKind::HostUnreachable => "connect: no route to host".into(),
         ErrorKind::NetworkUnreachable => "connect: network is unreachable".into(),
-        _ => why.to_string(),
+        _ => error.to_string(),
     }
 }
 
-/// Connects to the first of the host's addresses that is allowed and answers. `Err`: why none does, and whether one has refused.
+/// Connects to the first address of the host that the policy allows and that accepts. On failure, returns the last error message
+/// and whether the last attempt was refused or reset.
 fn connect(
-    place: &Place,
-    reach: &Reach,
-    left: Duration,
+    endpoint: &Endpoint,
+    policy: &AddressPolicy,
+    remaining: Duration,
     interrupter: &mut Interrupter,
-) -> Result<Line, (String, bool)> {
-    let Place { host, port, is_udp, tls } = place;
-    // The socket's own timeout comes first, because it gives a better message.
-    let latest = Instant::now() + left + Duration::from_millis(500);
-    let found = (&host[..], *port).to_socket_addrs();
-    let all: Vec<SocketAddr> =
-        found.map_err(|why| (format!("dial tcp: lookup {host}: {why}"), false))?.collect();
+) -> Result<Connection, (String, bool)> {
+    let Endpoint { host, port, is_udp, tls } = endpoint;
+    // The margin lets the socket's own timeout fire first, which gives a better error message.
+    let deadline = Instant::now() + remaining + Duration::from_millis(500);
+    let resolved = (&host[..], *port).to_socket_addrs();
+    let addresses: Vec<SocketAddr> =
+        resolved.map_err(|error| (format!("dial tcp: lookup {host}: {error}"), false))?.collect();
     let kind = if *is_udp { "udp" } else { "tcp" };
-    let mut last = (format!("dial {kind}: {host} has no address"), false);
-    for to in all {
-        if !reach.allows(to.ip()) {
-            last.0 = format!(
-                "dial {kind} {to}: this check may not connect to this address; register it on the server's host with \
+    let mut last_error = (format!("dial {kind}: {host} has no address"), false);
+    for address in addresses {
+        if !policy.allows(address.ip()) {
+            last_error.0 = format!(
+                "dial {kind} {address}: this check may not connect to this address; register it on the server's host with \
                  agent:write, or without ACLs, with the admin token, or enable loopback checks"
             );
             continue;
         }
         let connected = match is_udp {
-            true => datagrams(to, interrupter).map(Line::Datagrams),
-            false => stream(to, left, interrupter).and_then(|stream| {
+            true => connect_udp(address, interrupter).map(Connection::Datagrams),
+            false => connect_tcp(address, remaining, interrupter).and_then(|stream| {
                 if tls.is_some() {
-                    interrupter.shut_down_at(latest)?;
+                    interrupter.shut_down_at(deadline)?;
                 }
-                Ok(Line::Stream(Box::new(secured(stream, host, tls.as_ref())?)))
+                Ok(Connection::Stream(Box::new(wrap_tls(stream, host, tls.as_ref())?)))
             }),
         };
         match connected {
-            Ok(line) => return Ok(line),
-            Err(why) => {
-                let refused =
-                    [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset].contains(&why.kind());
-                last = (format!("dial {kind} {to}: {}", words(&why)), refused);
+            Ok(conn) => return Ok(conn),
+            Err(error) => {
+                let is_refused =
+                    [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset].contains(&error.kind());
+                last_error = (format!("dial {kind} {address}: {}", describe_error(&error)), is_refused);
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn stream(to: SocketAddr, left: Duration, interrupter: &mut Interrupter) -> std::io::Result<TcpStream> {
-    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+fn connect_tcp(
+    address: SocketAddr,
+    remaining: Duration,
+    interrupter: &mut Interrupter,
+) -> std::io::Result<TcpStream> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let stream = TcpStream::from(net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
-    stream.set_write_timeout(Some(left))?; // Linux also applies it to `connect`.
+    stream.set_write_timeout(Some(remaining))?; // Linux also applies the write timeout to `connect`.
     interrupter.watch(&stream)?;
-    match rustix::io::retry_on_intr(|| net::connect(&stream, &to)) {
+    match rustix::io::retry_on_intr(|| net::connect(&stream, &address)) {
         Ok(()) => Ok(stream),
         Err(Errno::INPROGRESS | Errno::ALREADY) => Err(ErrorKind::TimedOut.into()),
-        Err(why) => Err(why.into()),
+        Err(error) => Err(error.into()),
     }
 }
 
-fn datagrams(to: SocketAddr, interrupter: &mut Interrupter) -> std::io::Result<UdpSocket> {
-    let any: SocketAddr = if to.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
-    let socket = UdpSocket::bind(any)?;
-    socket.connect(to)?;
+fn connect_udp(address: SocketAddr, interrupter: &mut Interrupter) -> std::io::Result<UdpSocket> {
+    let bind_address: SocketAddr = if address.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
+    let socket = UdpSocket::bind(bind_address)?;
+    socket.connect(address)?;
     interrupter.watch(&socket)?;
     Ok(socket)
 }
 
-fn secured(stream: TcpStream, host: &str, tls: Option<&Tls>) -> std::io::Result<Socket> {
-    let Some(Tls { name, trusts_all, is_http2 }) = tls else { return Socket::new(stream, host, None) };
-    let config = if *trusts_all { tls::client_of_anybody() } else { of_system()? };
+fn wrap_tls(stream: TcpStream, host: &str, tls: Option<&TlsOptions>) -> std::io::Result<Socket> {
+    let Some(TlsOptions { server_name, skip_verify, is_http2 }) = tls else {
+        return Socket::new(stream, host, None);
+    };
+    let config = if *skip_verify { tls::insecure_client_config() } else { system_tls_config()? };
     let mut config = (*config).clone();
     config.alpn_protocols = if *is_http2 { vec![b"h2".to_vec()] } else { Vec::new() };
-    Socket::new(stream, if name.is_empty() { host } else { name }, Some(&Arc::new(config)))
+    Socket::new(stream, if server_name.is_empty() { host } else { server_name }, Some(&Arc::new(config)))
 }
 
-/// Trusts the authorities that this system trusts.
-fn of_system() -> std::io::Result<Arc<ClientConfig>> {
-    static KNOWN: OnceLock<Arc<ClientConfig>> = OnceLock::new();
-    if let Some(known) = KNOWN.get() {
-        return Ok(known.clone());
+/// Returns a client configuration that trusts the system's CA certificates.
+fn system_tls_config() -> std::io::Result<Arc<ClientConfig>> {
+    static CACHE: OnceLock<Arc<ClientConfig>> = OnceLock::new();
+    if let Some(cached) = CACHE.get() {
+        return Ok(cached.clone());
     }
-    let places =
+    let ca_paths =
         ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
-    let place = places.map(Path::new).into_iter().find(|place| place.exists());
-    let place =
-        place.ok_or_else(|| std::io::Error::other("this system has no list of certificate authorities"))?;
-    let config = tls::client(place, None).map_err(std::io::Error::other)?;
-    Ok(KNOWN.get_or_init(|| config).clone())
+    let path = ca_paths.map(Path::new).into_iter().find(|path| path.exists());
+    let path =
+        path.ok_or_else(|| std::io::Error::other("this system has no list of certificate authorities"))?;
+    let config = tls::client_config(path, None).map_err(std::io::Error::other)?;
+    Ok(CACHE.get_or_init(|| config).clone())
 }
 
-fn say(line: &mut Line, bytes: &[u8], left: Duration) -> std::io::Result<()> {
-    match line {
-        Line::None => Err(ErrorKind::NotConnected.into()),
-        Line::Datagrams(socket) => socket.send(bytes).map(drop),
-        Line::Stream(socket) => {
-            socket.stream().set_write_timeout(Some(left))?;
-            // The handshake also reads.
-            socket.stream().set_read_timeout(Some(left))?;
+fn send(conn: &mut Connection, bytes: &[u8], remaining: Duration) -> std::io::Result<()> {
+    match conn {
+        Connection::None => Err(ErrorKind::NotConnected.into()),
+        Connection::Datagrams(socket) => socket.send(bytes).map(drop),
+        Connection::Stream(socket) => {
+            socket.stream().set_write_timeout(Some(remaining))?;
+            // A write can start the TLS handshake, which also reads.
+            socket.stream().set_read_timeout(Some(remaining))?;
             socket.write_all(bytes)?;
             socket.flush()
         }
     }
 }
 
-fn hear(line: &mut Line, into: &mut [u8], left: Duration) -> std::io::Result<usize> {
-    match line {
-        Line::None => Err(ErrorKind::NotConnected.into()),
-        Line::Datagrams(socket) => {
-            socket.set_read_timeout(Some(left))?;
-            socket.recv(into)
+fn receive(conn: &mut Connection, buf: &mut [u8], remaining: Duration) -> std::io::Result<usize> {
+    match conn {
+        Connection::None => Err(ErrorKind::NotConnected.into()),
+        Connection::Datagrams(socket) => {
+            socket.set_read_timeout(Some(remaining))?;
+            socket.recv(buf)
         }
-        Line::Stream(socket) => {
-            socket.stream().set_read_timeout(Some(left))?;
-            socket.read(into)
+        Connection::Stream(socket) => {
+            socket.stream().set_read_timeout(Some(remaining))?;
+            socket.read(buf)
         }
     }
 }
 
-/// Runs a program without a shell. Kills it once `may_run` returns false.
-fn run(
+/// Runs a program without a shell. Kills it once `should_continue` returns false.
+fn run_program(
     args: &[String],
     timeout: Duration,
-    may_run: impl Fn() -> bool,
+    should_continue: impl Fn() -> bool,
 ) -> Result<(Option<i32>, Vec<u8>), String> {
     let (program, rest) = args.split_first().ok_or("there is no program to run")?;
     let mut command = Command::new(program);
     command.args(rest).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
-    let mut child = command.spawn().map_err(|why| format!("{program}: {why}"))?;
+    let mut child = command.spawn().map_err(|error| format!("{program}: {error}"))?;
     let (out, err) = (child.stdout.take(), child.stderr.take());
-    let read = |from: Option<Box<dyn Read + Send>>| {
+    let read = |pipe: Option<Box<dyn Read + Send>>| {
         std::thread::spawn(move || {
             let mut output = Vec::new();
-            let _ = from.map(|from| from.take(OUTPUT_MAX).read_to_end(&mut output));
+            let _ = pipe.map(|pipe| pipe.take(OUTPUT_MAX).read_to_end(&mut output));
             output
         })
     };
-    let both = [read(out.map(|out| Box::new(out) as _)), read(err.map(|err| Box::new(err) as _))];
+    let readers = [read(out.map(|out| Box::new(out) as _)), read(err.map(|err| Box::new(err) as _))];
     let code = loop {
         // A background process of the script may keep the pipes open. The timeout applies to that process too.
-        let is_output_complete = both.iter().all(|reader| reader.is_finished());
+        let is_output_complete = readers.iter().all(|reader| reader.is_finished());
         let status = if is_output_complete { child.try_wait() } else { Ok(None) };
         match status {
             Ok(Some(status)) => break status.code(),
-            Ok(None) if may_run() => std::thread::sleep(Duration::from_millis(10)),
+            Ok(None) if should_continue() => std::thread::sleep(Duration::from_millis(10)),
             _ => {
-                // SAFETY: this child has not been waited for yet, so the group's id is still its own.
+                // SAFETY: the child has not been reaped yet, so its process group id cannot have been reused.
                 unsafe { libc::killpg(child.id() as i32, libc::SIGKILL) };
                 let _ = child.wait();
                 return Err(format!("Timed out ({timeout:?}) running check"));
             }
         }
     };
-    let output = both.into_iter().flat_map(|reader| reader.join().unwrap_or_default()).collect();
+    let output = readers.into_iter().flat_map(|reader| reader.join().unwrap_or_default()).collect();
     Ok((code, output))
 }
 
@@ -326,17 +352,17 @@ mod tests {
     use std::net::TcpListener;
 
     use quorate_base::Nanos;
-    use quorate_doors::probe::{CancelGuard, Talk};
+    use quorate_doors::probe::{CancelGuard, ProbeProtocol};
 
     use super::*;
 
     /// Takes one step, and then waits for input.
-    struct Waits(Option<Step>);
+    struct IdleProtocol(Option<Step>);
 
-    impl Talk for Waits {
-        fn go_on(&mut self, event: Event<'_>) -> Step {
+    impl ProbeProtocol for IdleProtocol {
+        fn on_event(&mut self, event: Event<'_>) -> Step {
             match event {
-                Event::Begins | Event::Connected => self.0.take().unwrap_or(Step::Listen),
+                Event::Started | Event::Connected => self.0.take().unwrap_or(Step::Receive),
                 other => Step::Done("", format!("{other:?}")),
             }
         }
@@ -345,21 +371,23 @@ mod tests {
     #[test]
     fn a_slow_tls_record_does_not_extend_the_timeout() {
         let (listener, guard) = (TcpListener::bind("127.0.0.1:0").unwrap(), CancelGuard::default());
-        let (port, tls) =
-            (listener.local_addr().unwrap().port(), Some(Tls { trusts_all: true, ..Tls::default() }));
-        let talk = Box::new(Waits(Some(Step::Connect(Place {
+        let (port, tls) = (
+            listener.local_addr().unwrap().port(),
+            Some(TlsOptions { skip_verify: true, ..TlsOptions::default() }),
+        );
+        let protocol = Box::new(IdleProtocol(Some(Step::Connect(Endpoint {
             host: "127.0.0.1".into(),
             port,
             is_udp: false,
             tls,
         }))));
-        let reach = Reach { is_local: true, ..Reach::default() };
+        let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
         start(Probe {
-            talk,
+            protocol,
             timeout: Nanos(1_000_000_000),
-            reach,
-            cancel: Some(guard.cancel()),
-            done: Box::new(|_, _| {}),
+            policy,
+            cancel: Some(guard.token()),
+            on_done: Box::new(|_, _| {}),
         });
         let (mut target, _) = listener.accept().unwrap();
         let is_closed = [22, 3, 3, 16, 0].into_iter().chain([0; 1000]).any(|byte| {
@@ -375,26 +403,26 @@ mod tests {
         net::listen(&tcp, 0).unwrap(); // The first connection succeeds, and later ones hang.
         let connect = |is_udp| {
             let port = if is_udp { udp.local_addr() } else { tcp.local_addr() }.unwrap().port();
-            Step::Connect(Place { host: "127.0.0.1".into(), port, is_udp, tls: None })
+            Step::Connect(Endpoint { host: "127.0.0.1".into(), port, is_udp, tls: None })
         };
-        let begin = |step, millis: u64, cancel| {
+        let start_probe = |step, millis: u64, cancel| {
             let (sender, result) = mpsc::channel();
-            let (talk, done) =
-                (Box::new(Waits(Some(step))), Box::new(move |_, output| _ = sender.send(output)));
-            let reach = Reach { is_local: true, ..Reach::default() };
-            start(Probe { talk, timeout: Nanos(millis * 1_000_000), reach, cancel, done });
+            let (protocol, on_done) =
+                (Box::new(IdleProtocol(Some(step))), Box::new(move |_, output| _ = sender.send(output)));
+            let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
+            start(Probe { protocol, timeout: Nanos(millis * 1_000_000), policy, cancel, on_done });
             result
         };
         for step in
-            [connect(false), connect(false), connect(true), Step::Run(vec!["sleep".into(), "60".into()])]
+            [connect(false), connect(false), connect(true), Step::Exec(vec!["sleep".into(), "60".into()])]
         {
             let guard = CancelGuard::default();
-            let result = begin(step, 60_000, Some(guard.cancel()));
+            let result = start_probe(step, 60_000, Some(guard.token()));
             assert_eq!(result.recv_timeout(Duration::from_millis(100)), Err(RecvTimeoutError::Timeout));
             drop(guard);
             assert_eq!(result.recv_timeout(Duration::from_secs(30)), Err(RecvTimeoutError::Disconnected));
         }
-        let output = begin(connect(false), 100, None).recv().unwrap();
+        let output = start_probe(connect(false), 100, None).recv().unwrap();
         assert!(output.contains("i/o timeout") || output == "Silence", "{output}");
     }
 
@@ -402,6 +430,6 @@ mod tests {
     fn a_background_process_does_not_extend_the_timeout() {
         let (start, timeout) = (Instant::now(), Duration::from_millis(500));
         let args = ["sh", "-c", "sleep 5 &"].map(String::from);
-        assert!(run(&args, timeout, || start.elapsed() < timeout).is_err());
+        assert!(run_program(&args, timeout, || start.elapsed() < timeout).is_err());
     }
 }

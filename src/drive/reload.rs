@@ -1,5 +1,5 @@
-//! Files that a serving node reads again when they change, and at a HUP: certificates with their keys and revocation lists, and
-//! the configuration. A file that cannot be used changes nothing, and is reported.
+//! Reloads certificates, keys, revocation lists and the configuration when their files change or on SIGHUP. An invalid file is
+//! reported and has no effect.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -10,83 +10,89 @@ use std::time::Duration;
 use crate::threads;
 
 /// Time between two checks of the files.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A set of files that are read again when they have changed.
 pub struct Reloader {
     files: Vec<PathBuf>,
-    /// Reads the files and applies their content, or returns why not.
-    read: Box<dyn FnMut() -> Result<(), String> + Send>,
-    seen: Vec<Stamp>,
-    in_force: Vec<Stamp>,
-    refused: Option<String>,
+    /// Reads the files and applies their content.
+    reload: Box<dyn FnMut() -> Result<(), String> + Send>,
+    last_seen: Vec<FileStamp>,
+    applied: Vec<FileStamp>,
+    last_error: Option<String>,
 }
 
-/// Changes whenever the file does.
-type Stamp = Option<[i64; 5]>;
+/// The inode, size and timestamps of a file, for detecting changes. `None` if the metadata cannot be read.
+type FileStamp = Option<[i64; 5]>;
 
-fn stamp(file: &PathBuf) -> Stamp {
+fn file_stamp(file: &PathBuf) -> FileStamp {
     let meta = std::fs::metadata(file).ok()?;
     Some([meta.ino() as i64, meta.size() as i64, meta.mtime(), meta.mtime_nsec(), meta.ctime_nsec()])
 }
 
-/// The reasons why the current files are not in force.
+/// The errors of the reloaders whose latest reload failed.
 #[derive(Clone, Default)]
-pub struct Refused(Arc<Mutex<Vec<String>>>);
+pub struct ReloadErrors(Arc<Mutex<Vec<String>>>);
 
-impl Refused {
-    pub fn now(&self) -> Vec<String> {
+impl ReloadErrors {
+    pub fn current(&self) -> Vec<String> {
         self.0.lock().expect("the mutex is not poisoned").clone()
     }
 }
 
 impl Reloader {
-    /// The files have just been read.
-    pub fn new(files: Vec<PathBuf>, read: impl FnMut() -> Result<(), String> + Send + 'static) -> Reloader {
-        let stamps: Vec<Stamp> = files.iter().map(stamp).collect();
-        Reloader { files, read: Box::new(read), seen: stamps.clone(), in_force: stamps, refused: None }
+    /// Assumes that the caller has just loaded `files`.
+    pub fn new(files: Vec<PathBuf>, reload: impl FnMut() -> Result<(), String> + Send + 'static) -> Reloader {
+        let stamps: Vec<FileStamp> = files.iter().map(file_stamp).collect();
+        Reloader {
+            files,
+            reload: Box::new(reload),
+            last_seen: stamps.clone(),
+            applied: stamps,
+            last_error: None,
+        }
     }
 
-    fn look(&mut self, asked: bool) {
-        let stamps: Vec<Stamp> = self.files.iter().map(stamp).collect();
-        // Waits until the files stay the same for one check: a certificate and its key are written one after the other.
-        let settled = std::mem::replace(&mut self.seen, stamps.clone()) == stamps;
-        if !asked && (!settled || stamps == self.in_force) {
+    fn poll(&mut self, is_forced: bool) {
+        let stamps: Vec<FileStamp> = self.files.iter().map(file_stamp).collect();
+        // Wait until the files are unchanged for one poll interval, because a certificate and its key are written separately.
+        let is_stable = std::mem::replace(&mut self.last_seen, stamps.clone()) == stamps;
+        if !is_forced && (!is_stable || stamps == self.applied) {
             return;
         }
-        match (self.read)() {
-            Ok(()) => (self.in_force, self.refused) = (stamps, None),
-            Err(why) => {
-                if asked || self.refused.as_ref() != Some(&why) {
-                    tracing::error!("{why}. The files that were read before stay in force");
+        match (self.reload)() {
+            Ok(()) => (self.applied, self.last_error) = (stamps, None),
+            Err(error) => {
+                if is_forced || self.last_error.as_ref() != Some(&error) {
+                    tracing::error!("{error}. The files that were read before stay in force");
                 }
-                self.refused = Some(why);
+                self.last_error = Some(error);
             }
         }
     }
 }
 
-/// Asks for a reload, as an operator's SIGHUP does.
-pub fn ask() {
+/// Triggers a reload by sending SIGHUP to this process.
+pub fn request() {
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP);
 }
 
 /// Starts the thread that checks the files. It runs until the process ends.
-pub fn watch(mut all: Vec<Reloader>) -> io::Result<Refused> {
-    let refused = Refused::default();
-    let told = refused.clone();
+pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
+    let errors = ReloadErrors::default();
+    let shared_errors = errors.clone();
     std::thread::Builder::new().name("files".into()).spawn(move || {
         loop {
-            let asked = threads::hangup(LOOK);
-            if asked && all.is_empty() {
+            let is_forced = threads::wait_for_sighup(POLL_INTERVAL);
+            if is_forced && reloaders.is_empty() {
                 tracing::info!("a reload was requested, but this node has no files to reload");
             }
-            all.iter_mut().for_each(|again| again.look(asked));
-            let why = all.iter().filter_map(|again| again.refused.clone()).collect();
-            *told.0.lock().expect("the mutex is not poisoned") = why;
+            reloaders.iter_mut().for_each(|reloader| reloader.poll(is_forced));
+            let messages = reloaders.iter().filter_map(|reloader| reloader.last_error.clone()).collect();
+            *shared_errors.0.lock().expect("the mutex is not poisoned") = messages;
         }
     })?;
-    Ok(refused)
+    Ok(errors)
 }
 
 #[cfg(test)]
@@ -99,27 +105,27 @@ mod tests {
         let file = dir.path().join("file");
         let write = |text: &str| std::fs::write(&file, text).unwrap();
         write("first");
-        let kept = Arc::new(Mutex::new("first".to_owned()));
-        let (own, into) = (file.clone(), kept.clone());
-        let mut again =
-            Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&own).unwrap() {
+        let loaded = Arc::new(Mutex::new("first".to_owned()));
+        let (path, target) = (file.clone(), loaded.clone());
+        let mut reloader =
+            Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
                 text if text == "bad" => Err("it is bad".into()),
                 text => {
-                    *into.lock().unwrap() = text;
+                    *target.lock().unwrap() = text;
                     Ok(())
                 }
             });
-        let mut look = |asked| {
-            again.look(asked);
-            (kept.lock().unwrap().clone(), again.refused.is_some())
+        let mut poll = |is_forced| {
+            reloader.poll(is_forced);
+            (loaded.lock().unwrap().clone(), reloader.last_error.is_some())
         };
-        assert_eq!(look(false), ("first".into(), false));
+        assert_eq!(poll(false), ("first".into(), false));
         write("the second");
-        assert_eq!(look(false), ("first".into(), false), "the file may still be changing");
-        assert_eq!(look(false), ("the second".into(), false));
+        assert_eq!(poll(false), ("first".into(), false), "the file may still be changing");
+        assert_eq!(poll(false), ("the second".into(), false));
         write("bad");
-        assert_eq!(look(true), ("the second".into(), true));
+        assert_eq!(poll(true), ("the second".into(), true));
         write("third");
-        assert_eq!((look(false), look(false)), (("the second".into(), true), ("third".into(), false)));
+        assert_eq!((poll(false), poll(false)), (("the second".into(), true), ("third".into(), false)));
     }
 }

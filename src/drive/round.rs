@@ -1,45 +1,46 @@
-//! Measures a loop's rounds: the time between two polls for events. Long rounds are reported with the work that caused them.
+//! Times the rounds of an event loop. A round is the work between two polls for I/O. A slow round is logged together with the
+//! work that caused it.
 
 use quorate_base::Nanos;
 use quorate_observe::{LoopCounters, Throttle};
-use quorate_pipeline::station::Station;
+use quorate_pipeline::stage_group::StageGroup;
 
 use crate::clock;
 
-/// A round's turns end after this time, so that the loop polls for events.
-const LOOK: Nanos = Nanos(1_000_000);
+/// After this time a round starts no more turns, so that the loop polls for I/O again.
+const ROUND_TIME_MAX: Nanos = Nanos(1_000_000);
 
 /// A round of this length delays requests noticeably, and is reported.
-const LONG: Nanos = Nanos(100_000_000);
+const SLOW_THRESHOLD: Nanos = Nanos(100_000_000);
 
 #[derive(Default)]
-pub(super) struct Round {
-    began: Nanos,
+pub(super) struct RoundTimer {
+    started_at: Nanos,
     throttle: Throttle<()>,
 }
 
-impl Round {
+impl RoundTimer {
     pub fn begin(&mut self, now: Nanos) {
-        self.began = now;
+        self.started_at = now;
     }
 
     pub fn is_over(&self) -> bool {
-        clock::now().since(self.began) >= LOOK
+        clock::now().since(self.started_at) >= ROUND_TIME_MAX
     }
 
-    pub fn end(&mut self, counters: &LoopCounters, station: &impl Station) {
+    pub fn end(&mut self, counters: &LoopCounters, stage_group: &impl StageGroup) {
         let now = clock::now();
-        let took = now.since(self.began);
-        if took.0 / 1000 > counters.longest_round_us.read() {
-            counters.longest_round_us.set(took.0 / 1000);
+        let elapsed = now.since(self.started_at);
+        if elapsed.0 / 1000 > counters.longest_round_us.read() {
+            counters.longest_round_us.set(elapsed.0 / 1000);
         }
-        if took < LONG {
+        if elapsed < SLOW_THRESHOLD {
             return;
         }
         counters.long_rounds.add(1);
-        if let Some(more) = self.throttle.event(now, "long", ()) {
-            let (ms, doing) = (took.as_millis(), station.doing());
-            tracing::warn!(more, "a loop did not poll for I/O for {ms} ms: {doing}");
+        if let Some(suppressed) = self.throttle.record(now, "long", ()) {
+            let (ms, activity) = (elapsed.as_millis(), stage_group.describe_work());
+            tracing::warn!(suppressed, "a loop did not poll for I/O for {ms} ms: {activity}");
         }
     }
 }

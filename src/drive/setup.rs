@@ -7,39 +7,38 @@ use quorate_base::Nanos;
 use quorate_base::ports::Listener;
 use quorate_observe::LoopCounters;
 
-use crate::bell::Doorbell;
-use crate::dir::Dir;
+use crate::dir::DataDir;
+use crate::waker::LoopWaker;
 
-/// The limit of connections with other nodes, dialled and accepted. Clients' connections do not count here. Each member needs
-/// two, and those of strangers are closed after some seconds.
+/// The maximum number of peer connections, outbound and inbound. Client connections are counted separately. Each member needs
+/// two, and unauthenticated connections are closed after a few seconds.
 pub const PEERS_MAX: usize = 512;
 
-pub struct Setup {
+pub struct LoopSetup {
     pub listeners: Vec<(Listener, TcpListener)>,
     pub datagrams: Vec<(Listener, UdpSocket)>,
-    /// Set for a station that uses the disk.
-    pub dir: Option<Arc<Dir>>,
-    pub bell: Arc<Doorbell>,
+    /// Set if the loop's stage group uses the disk.
+    pub dir: Option<Arc<DataDir>>,
+    pub waker: Arc<LoopWaker>,
     pub counters: Arc<LoopCounters>,
     /// The maximum number of client connections.
     pub connections_max: usize,
-    /// Receive buffers that all connections share; a power of two.
-    pub buffers: u16,
-    /// A dial that takes longer fails.
-    pub dial_limit: Nanos,
+    /// The number of receive buffers that all connections share. Must be a power of two.
+    pub buffer_count: u16,
+    pub dial_timeout: Nanos,
 }
 
-impl Setup {
-    pub fn new(bell: Arc<Doorbell>) -> Setup {
-        Setup {
+impl LoopSetup {
+    pub fn new(waker: Arc<LoopWaker>) -> LoopSetup {
+        LoopSetup {
             listeners: Vec::new(),
             datagrams: Vec::new(),
             dir: None,
-            bell,
+            waker,
             counters: Arc::default(),
             connections_max: 10_000,
-            buffers: 128,
-            dial_limit: Nanos::from_millis(1_000),
+            buffer_count: 128,
+            dial_timeout: Nanos::from_millis(1_000),
         }
     }
 }

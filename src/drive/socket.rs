@@ -8,20 +8,20 @@ use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
-/// An address in the kernel's form.
+/// A socket address as a C `sockaddr_storage`.
 pub struct RawAddr {
     storage: libc::sockaddr_storage,
     len: libc::socklen_t,
 }
 
 impl RawAddr {
-    /// Empty, for the kernel to fill.
-    // SAFETY: a sockaddr_storage is plain numbers, for which zero is valid.
+    /// An empty address for the kernel to fill in.
+    // SAFETY: all zeros are a valid `sockaddr_storage`.
     pub const EMPTY: RawAddr = RawAddr { storage: unsafe { zeroed() }, len: 0 };
 
-    pub fn of(addr: SocketAddr) -> RawAddr {
-        // SAFETY: a sockaddr_storage is plain numbers, for which zero is valid, large and aligned enough for
-        // either family's form.
+    pub fn new(addr: SocketAddr) -> RawAddr {
+        // SAFETY: all zeros are a valid `sockaddr_storage`, and its size and alignment suffice for both `sockaddr_in` and
+        // `sockaddr_in6`.
         unsafe {
             let mut storage: libc::sockaddr_storage = zeroed();
             let len = match addr {
@@ -45,9 +45,9 @@ impl RawAddr {
         }
     }
 
-    /// `None`: it is not an IP address.
-    pub fn read(&self) -> Option<SocketAddr> {
-        // SAFETY: the storage is large and aligned enough for either form, and its family says which one it has.
+    /// Returns `None` if the address is neither IPv4 nor IPv6.
+    pub fn to_socket_addr(&self) -> Option<SocketAddr> {
+        // SAFETY: the storage is large and aligned enough for either struct, and `ss_family` indicates which one it holds.
         unsafe {
             match i32::from(self.storage.ss_family) {
                 libc::AF_INET => {
@@ -65,11 +65,11 @@ impl RawAddr {
         }
     }
 
-    /// Sets the destination of a message, or the place for the address of its sender. The kernel uses it as long as it uses the
-    /// head.
-    pub fn put_into(&mut self, head: &mut libc::msghdr) {
-        head.msg_name = (&raw mut self.storage).cast();
-        head.msg_namelen = if self.len == 0 { size_of::<libc::sockaddr_storage>() as _ } else { self.len };
+    /// Points `header` at this address, as the destination of a send or as the buffer for the source of a receive. `self` must
+    /// not move while the kernel uses `header`.
+    pub fn attach_to(&mut self, header: &mut libc::msghdr) {
+        header.msg_name = (&raw mut self.storage).cast();
+        header.msg_namelen = if self.len == 0 { size_of::<libc::sockaddr_storage>() as _ } else { self.len };
     }
 
     pub fn as_ptr(&self) -> *const libc::sockaddr {
@@ -81,65 +81,65 @@ impl RawAddr {
     }
 }
 
-/// The address of this host at which a datagram arrives, or from which it leaves, in the kernel's form.
+/// A control message that holds the local address on which a datagram was received or from which it is sent.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct LocalAddr {
-    head: libc::cmsghdr,
+    header: libc::cmsghdr,
     /// An `in_pktinfo`: interface, local address, destination address; or an `in6_pktinfo`: address, interface.
     info: [u8; 24],
 }
 
 impl LocalAddr {
-    /// No particular address.
-    // SAFETY: the head is plain numbers, for which zero is valid.
-    pub const ANY: LocalAddr = LocalAddr { head: unsafe { zeroed() }, info: [0; 24] };
+    /// Lets the kernel choose the local address.
+    // SAFETY: all zeros are a valid `cmsghdr`.
+    pub const ANY: LocalAddr = LocalAddr { header: unsafe { zeroed() }, info: [0; 24] };
 
-    /// For the kernel to fill.
-    pub fn unknown() -> LocalAddr {
+    /// Returns an empty control message for the kernel to fill in.
+    pub fn for_receive() -> LocalAddr {
         let mut addr = LocalAddr::ANY;
-        addr.head.cmsg_len = size_of::<LocalAddr>() as _;
+        addr.header.cmsg_len = size_of::<LocalAddr>() as _;
         addr
     }
 
-    /// If the socket is bound to all addresses, the kernel reports the one at which each datagram arrives: clients expect the
-    /// answer from that address.
-    pub fn ask_for(socket: &UdpSocket) {
+    /// Makes the kernel report each datagram's local address if the socket is bound to the wildcard address. Clients expect the
+    /// response to come from the address that they sent to.
+    pub fn enable_pktinfo(socket: &UdpSocket) {
         match socket.local_addr() {
-            Ok(SocketAddr::V4(at)) if at.ip().is_unspecified() => {
-                set(socket.as_fd(), libc::IPPROTO_IP, libc::IP_PKTINFO, 1);
+            Ok(SocketAddr::V4(address)) if address.ip().is_unspecified() => {
+                set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_PKTINFO, 1);
             }
-            Ok(SocketAddr::V6(at)) if at.ip().is_unspecified() => {
-                set(socket.as_fd(), libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO, 1);
+            Ok(SocketAddr::V6(address)) if address.ip().is_unspecified() => {
+                set_option(socket.as_fd(), libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO, 1);
             }
             _ => {}
         }
     }
 
-    pub fn of(ip: IpAddr) -> LocalAddr {
+    pub fn new(ip: IpAddr) -> LocalAddr {
         let mut addr = LocalAddr::ANY;
         let length = match ip {
             IpAddr::V4(ip) => {
-                (addr.head.cmsg_level, addr.head.cmsg_type) = (libc::IPPROTO_IP, libc::IP_PKTINFO);
+                (addr.header.cmsg_level, addr.header.cmsg_type) = (libc::IPPROTO_IP, libc::IP_PKTINFO);
                 addr.info[4..8].copy_from_slice(&ip.octets());
                 12
             }
             IpAddr::V6(ip) => {
-                (addr.head.cmsg_level, addr.head.cmsg_type) = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
+                (addr.header.cmsg_level, addr.header.cmsg_type) = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
                 addr.info[..16].copy_from_slice(&ip.octets());
                 20
             }
         };
-        addr.head.cmsg_len = (size_of::<libc::cmsghdr>() + length) as _;
+        addr.header.cmsg_len = (size_of::<libc::cmsghdr>() + length) as _;
         addr
     }
 
     /// The address that the kernel has reported with a message.
-    pub fn read(&self, head: &libc::msghdr) -> Option<IpAddr> {
-        if head.msg_controllen == 0 {
+    pub fn ip(&self, header: &libc::msghdr) -> Option<IpAddr> {
+        if header.msg_controllen == 0 {
             return None;
         }
-        match (self.head.cmsg_level, self.head.cmsg_type) {
+        match (self.header.cmsg_level, self.header.cmsg_type) {
             (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
                 Some(IpAddr::from(*self.info[4..].first_chunk::<4>().expect("24 bytes")))
             }
@@ -150,16 +150,15 @@ impl LocalAddr {
         }
     }
 
-    /// Sets the local address of a message that is sent, or the place for that of one that is received. The kernel uses it as
-    /// long as it uses the head.
-    pub fn put_into(&mut self, head: &mut libc::msghdr) {
-        head.msg_controllen = self.head.cmsg_len as _;
-        head.msg_control = (&raw mut *self).cast();
+    /// Points `header` at this control message, for a send or a receive. `self` must not move while the kernel uses `header`.
+    pub fn attach_to(&mut self, header: &mut libc::msghdr) {
+        header.msg_controllen = self.header.cmsg_len as _;
+        header.msg_control = (&raw mut *self).cast();
     }
 }
 
 /// Returns an unconnected TCP socket of the address' family.
-pub fn tcp(addr: SocketAddr) -> io::Result<OwnedFd> {
+pub fn new_tcp(addr: SocketAddr) -> io::Result<OwnedFd> {
     let family = if addr.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: no pointers; a returned descriptor has no other owner.
     unsafe {
@@ -168,56 +167,57 @@ pub fn tcp(addr: SocketAddr) -> io::Result<OwnedFd> {
     }
 }
 
-/// Does not wait for the peer. Once it has answered, the socket is writable or has an error.
-pub fn begin_to_connect(fd: BorrowedFd<'_>, to: &RawAddr) -> io::Result<()> {
+/// Starts a non-blocking connect. When it finishes, the socket becomes writable or reports an error.
+pub fn start_connect(fd: BorrowedFd<'_>, address: &RawAddr) -> io::Result<()> {
     rustix::io::ioctl_fionbio(fd, true)?;
     // SAFETY: pointer and length describe the address.
-    if unsafe { libc::connect(fd.as_raw_fd(), to.as_ptr(), to.len()) } == 0 {
+    if unsafe { libc::connect(fd.as_raw_fd(), address.as_ptr(), address.len()) } == 0 {
         return Ok(());
     }
-    let why = io::Error::last_os_error();
-    if why.raw_os_error() == Some(libc::EINPROGRESS) { Ok(()) } else { Err(why) }
+    let error = io::Error::last_os_error();
+    if error.raw_os_error() == Some(libc::EINPROGRESS) { Ok(()) } else { Err(error) }
 }
 
-/// Sends small answers at once: this program forms batches itself, so the kernel need not wait for more bytes.
-pub fn no_delay(fd: BorrowedFd<'_>) {
-    set(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1);
+/// Disables Nagle's algorithm. The server batches its own output, so the kernel need not wait for more bytes.
+pub fn set_nodelay(fd: BorrowedFd<'_>) {
+    set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1);
 }
 
-/// Limits the unsent output in the kernel. Output that a client does not read then waits in this process, where it counts towards
-/// limits. The kernel would take megabytes more of it, produced for a client that never reads.
-pub fn hold_little(fd: BorrowedFd<'_>) {
-    set(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, HELD_MAX);
+/// Limits the unsent output that the kernel buffers. Output for a slow reader then stays in this process, where it counts towards
+/// the memory limits. Otherwise the server would produce megabytes for a client that never reads.
+pub fn limit_unsent(fd: BorrowedFd<'_>) {
+    set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
-/// Enough to send until the loop's next round.
-const HELD_MAX: libc::c_int = 128 << 10;
+/// Enough to keep the socket busy until the loop's next round.
+const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
-/// The kernel probes an idle peer every second, and ends the connection after five probes in a row without an answer.
-pub fn keep_alive(fd: BorrowedFd<'_>) {
-    set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 1);
-    set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 1);
-    set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 5);
-    set(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1);
+/// Enables TCP keep-alive. The kernel probes an idle peer every second, and closes the connection after five consecutive
+/// unacknowledged probes.
+pub fn set_keepalive(fd: BorrowedFd<'_>) {
+    set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 1);
+    set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 1);
+    set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 5);
+    set_option(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1);
 }
 
-fn set(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: libc::c_int) {
-    // SAFETY: pointer and length describe one int. A socket that refuses the option has ended already, which the next receive
-    // reports.
+fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: libc::c_int) {
+    // SAFETY: pointer and length describe one int. Errors are ignored, because a socket that rejects the option is already dead,
+    // which the next receive reports.
     unsafe {
         let length = size_of::<libc::c_int>() as libc::socklen_t;
         libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), length);
     }
 }
 
-/// Returns how long ago the peer's last acknowledgement came, if sent bytes or keep-alive probes are unacknowledged.
-pub fn unanswered_ms(fd: BorrowedFd<'_>) -> Option<u32> {
-    // SAFETY: the kernel writes at most `length` bytes into the struct. It consists of numbers, for which zero is valid.
+/// Returns the time since the peer's last acknowledgement, or `None` if no data and no keep-alive probe is unacknowledged.
+pub fn unacked_ms(fd: BorrowedFd<'_>) -> Option<u32> {
+    // SAFETY: the kernel writes at most `length` bytes into the struct, and all zeros are a valid `tcp_info`.
     let info = unsafe {
         let mut info: libc::tcp_info = zeroed();
         let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-        let (at, name) = (&raw mut info, libc::TCP_INFO);
-        if libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, name, at.cast(), &mut length) != 0 {
+        let (info_ptr, name) = (&raw mut info, libc::TCP_INFO);
+        if libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, name, info_ptr.cast(), &mut length) != 0 {
             return None;
         }
         info
@@ -225,39 +225,45 @@ pub fn unanswered_ms(fd: BorrowedFd<'_>) -> Option<u32> {
     (info.tcpi_unacked > 0 || info.tcpi_probes > 0).then_some(info.tcpi_last_ack_recv)
 }
 
-/// Ends both directions at once. Unsent output is dropped when the descriptor is closed.
-pub fn cut(fd: BorrowedFd<'_>) {
-    let now = libc::linger { l_onoff: 1, l_linger: 0 };
+/// Shuts down both directions. Unsent output is discarded when the descriptor is closed.
+pub fn abort(fd: BorrowedFd<'_>) {
+    let linger = libc::linger { l_onoff: 1, l_linger: 0 };
     // SAFETY: pointer and length describe one struct.
     unsafe {
         let length = size_of::<libc::linger>() as libc::socklen_t;
-        libc::setsockopt(fd.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, (&raw const now).cast(), length);
+        libc::setsockopt(
+            fd.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_LINGER,
+            (&raw const linger).cast(),
+            length,
+        );
     }
     shutdown(fd, libc::SHUT_RDWR);
 }
 
-/// Ends one or both directions. Has no effect on a socket that has ended already.
+/// Shuts down one or both directions. Has no effect on a disconnected socket.
 pub fn shutdown(fd: BorrowedFd<'_>, how: libc::c_int) {
     // SAFETY: no pointers.
     unsafe { libc::shutdown(fd.as_raw_fd(), how) };
 }
 
-/// The address of the peer.
-pub fn peer(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
+pub fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
     let mut addr = RawAddr::EMPTY;
     let mut len = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes into the storage.
     if unsafe { libc::getpeername(fd.as_raw_fd(), (&raw mut addr.storage).cast(), &mut len) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(addr.read().unwrap_or((Ipv4Addr::LOCALHOST, 0).into())) // The client of a Unix socket is on this host.
+    Ok(addr.to_socket_addr().unwrap_or((Ipv4Addr::LOCALHOST, 0).into())) // The client of a Unix socket is on this host.
 }
 
-/// Listens at a Unix socket, and replaces one that a dead process has left. The loops use only the descriptor of a listener, so
-/// the result has the type of the others.
+/// Listens on a Unix socket, replacing a stale socket file left by a dead process. The result is typed as a `TcpListener` like
+/// the other listeners, because the event loops use only its descriptor.
 pub fn listen_unix(path: &Path) -> io::Result<TcpListener> {
-    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
-    if is_socket && UnixStream::connect(path).is_err_and(|why| why.kind() == io::ErrorKind::ConnectionRefused)
+    let is_socket = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket());
+    if is_socket
+        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     {
         std::fs::remove_file(path)?;
     }
@@ -275,17 +281,17 @@ mod tests {
     #[test]
     fn the_kernel_buffers_little_for_a_client_that_does_not_read() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let _deaf = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let _stalled_client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut stream, _) = listener.accept().unwrap();
         stream.set_nonblocking(true).unwrap();
-        hold_little(stream.as_fd());
-        let mut taken = 0;
+        limit_unsent(stream.as_fd());
+        let mut written = 0;
         loop {
             match stream.write(&[0; 16 << 10]) {
-                Ok(bytes) => taken += bytes,
-                Err(why) => break assert_eq!(why.kind(), ErrorKind::WouldBlock),
+                Ok(bytes) => written += bytes,
+                Err(error) => break assert_eq!(error.kind(), ErrorKind::WouldBlock),
             }
         }
-        assert!(taken < 1 << 20, "{taken} bytes");
+        assert!(written < 1 << 20, "{written} bytes");
     }
 }

@@ -1,4 +1,4 @@
-//! Checks before anything runs that the machine has what the server needs. Errors say what to do.
+//! Startup checks that the machine meets the server's requirements. Each error message suggests a fix.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -11,13 +11,13 @@ use quorate_journal::OpenError;
 use quorate_pipeline::peer::Secrets;
 use quorate_tls as tls;
 
-use crate::config::{BadConfig, Config, Runtime};
-use crate::dir::{DirError, after_the_dead};
+use crate::config::{Config, ConfigError, Runtime};
+use crate::dir::{DirError, retry_while_busy};
 use crate::serve::random;
 use crate::setup::PEERS_MAX;
 use crate::{clock, kernel, probes, reload::Reloader};
 
-/// Why the server does not start: what failed, where, and what to do next.
+/// A startup failure. The message states what failed, where, and how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(
@@ -26,126 +26,127 @@ pub enum StartError {
     )]
     RingDisabled { setting: String },
     #[error(
-        "io_uring is filtered here, as container runtimes do by default ({why}); \
+        "io_uring is filtered here, as container runtimes do by default ({error}); \
          run with a seccomp profile that allows io_uring_setup, io_uring_enter and io_uring_register"
     )]
-    RingFiltered { why: io::Error },
-    #[error("Linux {have} lacks required io_uring features ({why}); Linux 6.0 or newer has them")]
-    RingOld { have: String, why: io::Error },
-    #[error("cannot create an io_uring: {why}; see the kernel's log")]
-    Ring { why: io::Error },
+    RingFiltered { error: io::Error },
+    #[error("Linux {release} lacks required io_uring features ({error}); Linux 6.0 or newer has them")]
+    KernelTooOld { release: String, error: io::Error },
+    #[error("cannot create an io_uring: {error}; see the kernel's log")]
+    Ring { error: io::Error },
     #[error(
-        "io_uring needs {need_kib} KiB of locked memory for {loops} loops, the limit is {have_kib}; raise it with \
-         `ulimit -l {need_kib}` (LimitMEMLOCK= in a systemd unit) or lower --cores"
+        "io_uring needs {required_kib} KiB of locked memory for {loops} loops, the limit is {limit_kib}; raise it with \
+         `ulimit -l {required_kib}` (LimitMEMLOCK= in a systemd unit) or lower --cores"
     )]
-    Memlock { loops: usize, have_kib: u64, need_kib: u64 },
+    Memlock { loops: usize, limit_kib: u64, required_kib: u64 },
     #[error(
-        "port {at} of the {door} door is taken; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .at.port()
+        "port {address} of the {door} door is taken; find the process with `ss -lntup sport = :{}`, or pass another --{door}", .address.port()
     )]
-    PortTaken { door: &'static str, at: SocketAddr },
-    #[error("the {door} door cannot listen at {at}: {why}; pass another --{door}")]
-    Listen { door: &'static str, at: SocketAddr, why: io::Error },
-    #[error("cannot listen at the socket {}: {why}; check its folder, and that no other server uses it", path.display())]
-    ListenUnix { path: std::path::PathBuf, why: io::Error },
+    PortInUse { door: &'static str, address: SocketAddr },
+    #[error("the {door} door cannot listen at {address}: {error}; pass another --{door}")]
+    Listen { door: &'static str, address: SocketAddr, error: io::Error },
+    #[error("cannot listen at the socket {}: {error}; check its folder, and that no other server uses it", path.display())]
+    ListenUnix { path: std::path::PathBuf, error: io::Error },
     #[error(transparent)]
     Dir(#[from] DirError),
-    #[error("{dir}: {why}")]
-    Journal { dir: String, why: OpenError },
+    #[error("{dir}: {error}")]
+    Journal { dir: String, error: OpenError },
     #[error("{0}; check the device, then start again")]
     Disk(#[from] DiskFault),
-    #[error("cannot determine the free space of {dir}: {why}")]
-    Volume { dir: String, why: io::Error },
+    #[error("cannot determine the free space of {dir}: {error}")]
+    FreeSpace { dir: String, error: io::Error },
     #[error(
-        "{dir} is limited to {have} MiB, but an empty node needs {needs}: pass --disk {needs}M or more, on a file system with \
+        "{dir} is limited to {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {required_mib}M or more, on a file system with \
          that much free space"
     )]
-    TooSmall { dir: String, have: u64, needs: u64 },
+    DiskTooSmall { dir: String, available_mib: u64, required_mib: u64 },
     #[error(
-        "the secret between members in {file} {why}; make one with `openssl rand -hex 32 >FILE`, the same on every node"
+        "the secret between members in {file} {reason}; make one with `openssl rand -hex 32 >FILE`, the same on every node"
     )]
-    Secret { file: String, why: String },
+    Secret { file: String, reason: String },
     #[error(transparent)]
-    Config(#[from] BadConfig),
+    Config(#[from] ConfigError),
     #[error(transparent)]
-    Tls(#[from] tls::BadTls),
+    Tls(#[from] tls::TlsError),
     #[error("cannot start a thread: {0}; see the limits of this user with `ulimit -u`")]
     Thread(io::Error),
     #[error("{0}")]
-    Ended(String),
+    LoopFailed(String),
 }
 
-/// The number of receive buffers of each loop. With a ring, where they are locked memory, all `loops` loops share 1 MiB, and each
-/// has at least a few.
-pub fn buffers(runtime: Runtime, loops: usize) -> u16 {
-    let share = if runtime == Runtime::Ring { 128 / loops.max(1) } else { 128 };
-    (1 << share.max(1).ilog2()).clamp(8, 128)
+/// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops divide 1 MiB among
+/// them, with a minimum of 8 buffers each.
+pub fn buffer_count(runtime: Runtime, loops: usize) -> u16 {
+    let per_loop = if runtime == Runtime::Ring { 128 / loops.max(1) } else { 128 };
+    (1 << per_loop.max(1).ilog2()).clamp(8, 128)
 }
 
-/// The memory that all rings register or lock: for each loop its queues (56 KiB) and its receive buffers (8 KiB each, 128 over
-/// all loops). Log blocks are not registered (see the decision on syncing), and state and lanes are ordinary memory.
+/// Returns the memory that all rings register or lock. Each loop needs its queues (56 KiB) and its receive buffers (8 KiB each,
+/// 128 across all loops). Log blocks are not registered (see the design decision on syncing). The state and the channels use
+/// ordinary memory.
 pub fn locked_bytes(loops: usize) -> usize {
-    loops * kernel::footprint(buffers(Runtime::Ring, loops))
+    loops * kernel::footprint(buffer_count(Runtime::Ring, loops))
 }
 
-/// Open files reserved for peers, the log, snapshots and the admin door.
-const FILES_SPARE: u64 = PEERS_MAX as u64 + 256;
+/// File descriptors reserved for peers, the log, snapshots and the admin port.
+const RESERVED_FILES: u64 = PEERS_MAX as u64 + 256;
 
 /// The default limit of client connections per loop. Consul deployments can have 10,000 blocking queries at one node, so a limit
 /// of 10,000 was too low.
-const CLIENTS: usize = 50_000;
+const DEFAULT_CLIENTS_MAX: usize = 50_000;
 
-/// If fewer than these are possible, a warning is logged.
-const CLIENTS_FEW: usize = 10_000;
+/// Startup logs a warning if the open file limit allows fewer client connections per loop than this.
+const CLIENTS_WARN_THRESHOLD: usize = 10_000;
 
-fn files_for(clients: usize, config: &Config) -> u64 {
-    (clients * config.loops.len()) as u64 + FILES_SPARE
+fn files_needed(clients: usize, config: &Config) -> u64 {
+    (clients * config.loops.len()) as u64 + RESERVED_FILES
 }
 
 /// The number of open files that a node of this configuration should be allowed.
-pub fn files_wanted(config: &Config) -> u64 {
-    files_for(config.connections_max.unwrap_or(CLIENTS_FEW), config)
+pub fn recommended_file_limit(config: &Config) -> u64 {
+    files_needed(config.connections_max.unwrap_or(CLIENTS_WARN_THRESHOLD), config)
 }
 
 /// The number of files that this process may have open.
 pub fn files_max() -> u64 {
-    limit(libc::RLIMIT_NOFILE).0
+    get_rlimit(libc::RLIMIT_NOFILE).0
 }
 
 /// The limit of client connections per loop: the configured number, or fewer if this process may not open so many files.
 pub fn clients_max(config: &Config) -> usize {
     let files = files_max();
-    let free = files - FILES_SPARE.min(files / 2);
-    config.connections_max.unwrap_or(CLIENTS).min(free as usize / config.loops.len())
+    let free = files - RESERVED_FILES.min(files / 2);
+    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(free as usize / config.loops.len())
 }
 
 /// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
-pub fn check(config: &Config) -> Result<Runtime, StartError> {
+pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     let runtime = match config.runtime {
         Some(Runtime::Poll) => Runtime::Poll,
         Some(wanted) => check_ring(config.loops.len()).map(|()| wanted)?,
         None => match check_ring(config.loops.len()) {
             Ok(()) => Runtime::Ring,
-            Err(why) => {
+            Err(error) => {
                 tracing::warn!(
-                    "{why}. The node uses epoll and threads instead, which takes more CPU per write"
+                    "{error}. The node uses epoll and threads instead, which takes more CPU per write"
                 );
                 Runtime::Poll
             }
         },
     };
-    let (soft, hard) = limit(libc::RLIMIT_NOFILE);
-    let most = files_for(config.connections_max.unwrap_or(CLIENTS), config).min(hard);
-    if soft < most {
-        set_limit(libc::RLIMIT_NOFILE, most, hard);
+    let (soft, hard) = get_rlimit(libc::RLIMIT_NOFILE);
+    let target_limit = files_needed(config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX), config).min(hard);
+    if soft < target_limit {
+        set_rlimit(libc::RLIMIT_NOFILE, target_limit, hard);
     }
-    let wanted = files_wanted(config);
+    let wanted = recommended_file_limit(config);
     if hard < wanted {
         tracing::warn!(
             "at most {hard} files may be open, so this node accepts fewer clients than configured; raise the limit with \
              `ulimit -Hn {wanted}` (LimitNOFILE= in a systemd unit) or lower --connections"
         );
     }
-    if let Some(name) = slow_clock() {
+    if let Some(name) = slow_clock_source() {
         tracing::warn!(
             "the clock source is {name}, which costs a system call per reading; if the machine's tsc is \
              reliable, boot with clocksource=tsc"
@@ -154,87 +155,92 @@ pub fn check(config: &Config) -> Result<Runtime, StartError> {
     Ok(runtime)
 }
 
-/// The secrets by which members authenticate each other, if the configuration names any.
-pub fn secrets(config: &Config) -> Result<Option<Secrets>, StartError> {
+/// Loads the shared secrets with which members authenticate each other, if any are configured.
+pub fn load_secrets(config: &Config) -> Result<Option<Secrets>, StartError> {
     let Some((path, is_optional)) = &config.peer_secret else { return Ok(None) };
     read_secrets(path, |text| Secrets::new(text, *is_optional)).map(Some)
 }
 
-/// Replaces the secrets when their file changes.
-pub fn secrets_again(config: &Config, secrets: &Secrets) -> Option<Reloader> {
+/// Returns a `Reloader` that replaces the secrets when their file changes.
+pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> {
     let (path, secrets) = (config.peer_secret.as_ref()?.0.clone(), secrets.clone());
     Some(Reloader::new(vec![path.clone()], move || {
-        let count = read_secrets(&path, |text| secrets.replace(text)).map_err(|why| why.to_string())?;
+        let count = read_secrets(&path, |text| secrets.replace(text)).map_err(|error| error.to_string())?;
         tracing::info!("read again: {}, {count} secret(s) between members", path.display());
         Ok(())
     }))
 }
 
 fn read_secrets<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, StartError> {
-    let text = std::fs::read(path).map_err(|why| format!("cannot be read: {why}"));
+    let text = std::fs::read(path).map_err(|reason| format!("cannot be read: {reason}"));
     let file = || path.display().to_string();
-    text.and_then(|text| parse(&text)).map_err(|why| StartError::Secret { file: file(), why })
+    text.and_then(|text| parse(&text)).map_err(|reason| StartError::Secret { file: file(), reason })
 }
 
 /// The services that the process provides to doors.
-pub fn host(lanes: usize) -> Host {
-    let read =
-        |file: &Path| std::fs::read(file).map_err(|why| format!("{} cannot be read: {why}", file.display()));
+pub fn host(edge_count: usize) -> Host {
+    let read = |file: &Path| {
+        std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))
+    };
     // SAFETY: no pointers.
     let stop = || _ = unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
     Host {
-        lanes,
+        edge_count,
         now: clock::now(),
         wall_ms: clock::wall_ms,
         random,
         stop,
-        reload: crate::reload::ask,
+        reload: crate::reload::request,
         probe: probes::start,
-        read,
-        exchange: None,
-        forwarded: Default::default(),
+        read_file: read,
+        mover: None,
+        forward_budget: Default::default(),
     }
 }
 
-/// Checks that the kernel grants one ring per loop.
+/// Checks that io_uring is available and that the locked memory limit allows one ring per loop.
 fn check_ring(loops: usize) -> Result<(), StartError> {
     probe_ring()?;
     check_locked_memory(loops)
 }
 
-/// Checks that the kernel grants a ring at all.
+/// Checks that io_uring is available, and diagnoses the cause if it is not.
 pub fn probe_ring() -> Result<(), StartError> {
-    let Err(why) = kernel::probe() else { return Ok(()) };
+    let Err(error) = kernel::probe() else { return Ok(()) };
     let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let setting = setting.trim();
-    Err(match why.raw_os_error() {
+    Err(match error.raw_os_error() {
         Some(libc::EPERM) if !matches!(setting, "" | "0") => {
             StartError::RingDisabled { setting: setting.to_owned() }
         }
-        Some(libc::EPERM | libc::EACCES) => StartError::RingFiltered { why },
-        // Old kernels return the same errors as seccomp filters that pretend to be old: the release tells them apart.
+        Some(libc::EPERM | libc::EACCES) => StartError::RingFiltered { error },
+        // Seccomp filters can return the same errors as old kernels. The kernel release distinguishes the two cases.
         Some(libc::ENOSYS | libc::EINVAL) => {
             let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-            let have = release.trim().to_owned();
-            let major = have.split('.').next().and_then(|n| n.parse::<u32>().ok());
+            let release = release.trim().to_owned();
+            let major = release.split('.').next().and_then(|n| n.parse::<u32>().ok());
             if major.is_some_and(|major| major < 6) {
-                StartError::RingOld { have, why }
+                StartError::KernelTooOld { release, error }
             } else {
-                StartError::RingFiltered { why }
+                StartError::RingFiltered { error }
             }
         }
-        _ => StartError::Ring { why },
+        _ => StartError::Ring { error },
     })
 }
 
 fn check_locked_memory(loops: usize) -> Result<(), StartError> {
-    let need = locked_bytes(loops) as u64;
-    let (soft, hard) = limit(libc::RLIMIT_MEMLOCK);
-    if hard < need {
-        return Err(StartError::Memlock { loops, have_kib: hard >> 10, need_kib: need.div_ceil(1024) });
+    let required = locked_bytes(loops) as u64;
+    let (soft, hard) = get_rlimit(libc::RLIMIT_MEMLOCK);
+    if hard < required {
+        return Err(StartError::Memlock {
+            loops,
+            limit_kib: hard >> 10,
+            required_kib: required.div_ceil(1024),
+        });
     }
-    if soft < need {
-        set_limit(libc::RLIMIT_MEMLOCK, hard, hard);
+    if soft < required {
+        set_rlimit(libc::RLIMIT_MEMLOCK, hard, hard);
     }
     Ok(())
 }
@@ -242,7 +248,7 @@ fn check_locked_memory(loops: usize) -> Result<(), StartError> {
 #[derive(Debug)]
 pub struct Listeners {
     pub doors: Vec<(Listener, TcpListener)>,
-    /// At the same ports, for doors that also take datagrams.
+    /// UDP sockets on the same ports, for doors that also accept datagrams.
     pub datagrams: Vec<(Listener, UdpSocket)>,
     pub admin: Option<TcpListener>,
 }
@@ -251,14 +257,14 @@ pub struct Listeners {
 /// removed from the configuration.
 pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     let mut listeners = Listeners { doors: Vec::new(), datagrams: Vec::new(), admin: None };
-    for (door, at) in std::mem::take(&mut config.listen) {
-        let Some(listener) = bind_or_yield(config, door_name(door), at)? else { continue };
+    for (door, address) in std::mem::take(&mut config.listen) {
+        let Some(listener) = bind_or_skip(config, door_name(door), address)? else { continue };
         if doors::listener(door).is_some_and(|spec| spec.datagrams) {
-            let at = listener.local_addr().unwrap_or(at);
-            listeners.datagrams.push((door, bind(door_name(door), at, UdpSocket::bind)?));
+            let address = listener.local_addr().unwrap_or(address);
+            listeners.datagrams.push((door, bind(door_name(door), address, UdpSocket::bind)?));
         }
         listeners.doors.push((door, listener));
-        config.listen.push((door, at));
+        config.listen.push((door, address));
     }
     for (door, path) in &config.listen_unix {
         let listen = || match config.runtime {
@@ -267,78 +273,78 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
             }
             _ => crate::socket::listen_unix(path),
         };
-        let bound = after_the_dead(listen, is_taken)
-            .map_err(|why| StartError::ListenUnix { path: path.clone(), why })?;
-        listeners.doors.push((*door, bound));
+        let bind_result = retry_while_busy(listen, is_address_in_use)
+            .map_err(|error| StartError::ListenUnix { path: path.clone(), error })?;
+        listeners.doors.push((*door, bind_result));
     }
-    if let Some(at) = config.admin {
-        listeners.admin = bind_or_yield(config, "admin", at)?;
-        config.admin = listeners.admin.is_some().then_some(at);
+    if let Some(address) = config.admin {
+        listeners.admin = bind_or_skip(config, "admin", address)?;
+        config.admin = listeners.admin.is_some().then_some(address);
     }
     Ok(listeners)
 }
 
-/// `None`: the port is taken, and the door is on only by default.
-fn bind_or_yield(
+/// Returns `None` if the port is in use and the listener was enabled by default rather than explicitly.
+fn bind_or_skip(
     config: &Config,
     door: &'static str,
-    at: SocketAddr,
+    address: SocketAddr,
 ) -> Result<Option<TcpListener>, StartError> {
-    match bind(door, at, TcpListener::bind) {
-        Err(StartError::PortTaken { .. }) if config.unasked.contains(&at) => {
+    match bind(door, address, TcpListener::bind) {
+        Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {
             tracing::warn!(
-                "starting without the {door} door: {at} is taken; pass --{door} ADDRESS:PORT to enable it"
+                "starting without the {door} door: {address} is taken; pass --{door} ADDRESS:PORT to enable it"
             );
             Ok(None)
         }
-        bound => bound.map(Some),
+        bind_result => bind_result.map(Some),
     }
 }
 
 fn bind<T>(
     door: &'static str,
-    at: SocketAddr,
+    address: SocketAddr,
     open: impl Fn(SocketAddr) -> io::Result<T>,
 ) -> Result<T, StartError> {
-    after_the_dead(|| open(at), is_taken).map_err(|why| match why.kind() {
-        io::ErrorKind::AddrInUse => StartError::PortTaken { door, at },
-        _ => StartError::Listen { door, at, why },
+    retry_while_busy(|| open(address), is_address_in_use).map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => StartError::PortInUse { door, address },
+        _ => StartError::Listen { door, address, error },
     })
 }
 
-fn is_taken<T>(bound: &io::Result<T>) -> bool {
-    bound.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse)
+fn is_address_in_use<T>(bind_result: &io::Result<T>) -> bool {
+    bind_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-pub fn door_name(at: Listener) -> &'static str {
-    doors::listener(at).map_or("peer", |spec| spec.name)
+pub fn door_name(listener: Listener) -> &'static str {
+    doors::listener(listener).map_or("peer", |spec| spec.name)
 }
 
 /// Returns the clock source's name if reading it takes a system call.
-fn slow_clock() -> Option<Arc<str>> {
+fn slow_clock_source() -> Option<Arc<str>> {
     let path = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
     let name = std::fs::read_to_string(path).ok()?;
-    let fast = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "arch_sys_counter"];
-    (!fast.contains(&name.trim())).then(|| name.trim().into())
+    let fast_sources = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "arch_sys_counter"];
+    (!fast_sources.contains(&name.trim())).then(|| name.trim().into())
 }
 
 /// Returns the soft and the hard limit.
-fn limit(which: libc::__rlimit_resource_t) -> (u64, u64) {
+fn get_rlimit(resource: libc::__rlimit_resource_t) -> (u64, u64) {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel fills the struct that the pointer refers to.
-    assert_eq!(unsafe { libc::getrlimit(which, &mut limit) }, 0);
+    assert_eq!(unsafe { libc::getrlimit(resource, &mut limit) }, 0);
     (limit.rlim_cur, limit.rlim_max)
 }
 
-fn set_limit(which: libc::__rlimit_resource_t, soft: u64, hard: u64) {
+fn set_rlimit(resource: libc::__rlimit_resource_t, soft: u64, hard: u64) {
     let limit = libc::rlimit { rlim_cur: soft, rlim_max: hard };
     // SAFETY: the kernel reads the struct. Raising the soft limit to the hard one is always allowed.
-    unsafe { libc::setrlimit(which, &limit) };
+    unsafe { libc::setrlimit(resource, &limit) };
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_pipeline::layout::{Pin, layout};
+    use quorate_pipeline::layout::{PinPolicy, layout};
 
     use super::*;
     use crate::config::Args;
@@ -346,17 +352,17 @@ mod tests {
     #[test]
     fn locked_memory_is_within_two_mebibytes() {
         for cores in [1, 2, 4, 8, 16] {
-            let loops = layout(cores, cores, Pin::Auto).len();
+            let loops = layout(cores, cores, PinPolicy::Auto).len();
             assert!(locked_bytes(loops) <= 2 << 20, "{cores} cores: {}", locked_bytes(loops));
         }
     }
 
     #[test]
     fn a_taken_port_names_its_door() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = taken.local_addr().unwrap();
+        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = occupied.local_addr().unwrap();
         let mut args = Args { admin: Some(([127, 0, 0, 1], 0).into()), ..Args::default() };
-        args.doors.native.native = Some(at);
+        args.doors.native.native = Some(address);
         let error = listen(&mut args.check(1).unwrap()).unwrap_err();
         let text = error.to_string();
         assert!(text.contains("native door is taken") && text.contains("--native"), "{text}");
@@ -364,6 +370,6 @@ mod tests {
 
     #[test]
     fn this_machine_passes_the_startup_checks() {
-        check(&Args::default().check(2).unwrap()).unwrap();
+        check_host(&Args::default().check(2).unwrap()).unwrap();
     }
 }

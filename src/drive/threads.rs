@@ -1,132 +1,136 @@
-//! The threads of a process, one per loop: started and stopped together.
+//! The event loop threads of a process, which are started and stopped together.
 
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate_pipeline::layout::Loop;
-use quorate_pipeline::station::Station;
+use quorate_pipeline::layout::LoopSpec;
+use quorate_pipeline::stage_group::StageGroup;
 
-use crate::bell::Doorbell;
 use crate::config::Runtime;
-use crate::setup::Setup;
+use crate::setup::LoopSetup;
+use crate::waker::LoopWaker;
 
 /// Signals that stop the server.
-const ENDS: [libc::c_int; 2] = [libc::SIGTERM, libc::SIGINT];
+const STOP_SIGNALS: [libc::c_int; 2] = [libc::SIGTERM, libc::SIGINT];
 
 /// The running loops.
-pub struct Threads {
+pub struct LoopThreads {
     runtime: Runtime,
     threads: Vec<LoopThread>,
 }
 
 struct LoopThread {
     name: String,
-    bell: Arc<Doorbell>,
+    waker: Arc<LoopWaker>,
     thread: JoinHandle<Result<(), String>>,
 }
 
-impl Threads {
-    /// See `block_signals`.
-    pub fn new(runtime: Runtime) -> Threads {
+impl LoopThreads {
+    /// Calls `block_signals`, so it must run before any other thread is started.
+    pub fn new(runtime: Runtime) -> LoopThreads {
         block_signals();
-        Threads { runtime, threads: Vec::new() }
+        LoopThreads { runtime, threads: Vec::new() }
     }
 
-    /// Starts a loop. `make` builds its station on the loop's thread; `judge` returns whether it ended well.
-    pub fn spawn<S: Station>(
+    /// Starts an event loop thread. `build` creates the stage group on that thread. After the loop exits, `exit_result` reports
+    /// whether the stage group stopped cleanly.
+    pub fn spawn<S: StageGroup>(
         &mut self,
-        place: &Loop,
-        setup: Setup,
-        make: impl FnOnce() -> S + Send + 'static,
-        judge: impl FnOnce(S) -> Result<(), String> + Send + 'static,
+        spec: &LoopSpec,
+        setup: LoopSetup,
+        build: impl FnOnce() -> S + Send + 'static,
+        exit_result: impl FnOnce(S) -> Result<(), String> + Send + 'static,
     ) -> io::Result<()> {
-        let (runtime, core, bell) = (self.runtime, place.core, setup.bell.clone());
+        let (runtime, core, waker) = (self.runtime, spec.core, setup.waker.clone());
         let body = move || {
             if let Some(core) = core {
-                pin_to(core);
+                pin_to_core(core);
             }
             crate::budget::count_in_batches();
-            let ended = super::run(runtime, setup, make());
+            let result = super::run(runtime, setup, build());
             // When one loop ends, all must: `wait` receives this signal like an operator's TERM.
             // SAFETY: the signal goes to this process.
             unsafe { libc::kill(libc::getpid(), libc::SIGTERM) };
-            ended.map_err(|e| format!("the loop's ring failed: {e}")).and_then(judge)
+            result.map_err(|e| format!("the loop's ring failed: {e}")).and_then(exit_result)
         };
-        let thread = std::thread::Builder::new().name(place.name.clone()).spawn(body)?;
-        self.threads.push(LoopThread { name: place.name.clone(), bell, thread });
+        let thread = std::thread::Builder::new().name(spec.name.clone()).spawn(body)?;
+        self.threads.push(LoopThread { name: spec.name.clone(), waker, thread });
         Ok(())
     }
 
-    /// Waits for TERM, INT or the end of a loop, then stops all loops in the order in which they were started. An INT during that
-    /// ends the process at once.
+    /// Waits for SIGTERM, SIGINT or the exit of a loop, then stops all loops in the order in which they were started. A SIGINT
+    /// during the shutdown exits the process immediately.
     pub fn wait(self) -> Result<(), String> {
         let signal = next_signal();
-        let ended = self.threads.iter().any(|worker| worker.thread.is_finished());
-        tracing::info!("stopping {}", if ended { "because a loop has ended" } else { name_of(signal) });
+        let exited = self.threads.iter().any(|worker| worker.thread.is_finished());
+        tracing::info!(
+            "stopping {}",
+            if exited { "because a loop has ended" } else { describe_signal(signal) }
+        );
         std::thread::spawn(move || {
-            // Each loop that ends sends another TERM, so only an INT counts here.
+            // Each exiting loop sends another SIGTERM, so only SIGINT counts here.
             while next_signal() == libc::SIGTERM {}
             tracing::warn!("interrupted again: exiting at once");
             std::process::exit(130);
         });
         let mut result = Ok(());
-        for LoopThread { name, bell, thread } in self.threads {
-            bell.stop();
-            let ended = thread.join().unwrap_or_else(|_| Err("it panicked".into()));
-            result = result.and(ended.map_err(|why| format!("loop {name}: {why}")));
+        for LoopThread { name, waker, thread } in self.threads {
+            waker.stop();
+            let exited = thread.join().unwrap_or_else(|_| Err("it panicked".into()));
+            result = result.and(exited.map_err(|error| format!("loop {name}: {error}")));
         }
         result
     }
 }
 
-/// Call before any thread is started: from here on `Threads::wait` receives TERM and INT, and `hangup` receives HUP. They do not
-/// kill the process.
+/// Blocks SIGTERM and SIGINT, which `LoopThreads::wait` receives, and SIGHUP, which `wait_for_sighup` receives. Must be called
+/// before any thread is started, so that all threads inherit the signal mask.
 pub fn block_signals() {
     // SAFETY: the set is initialised by sigemptyset and only read afterwards.
     unsafe {
-        let set = signals(&[&ENDS[..], &[libc::SIGHUP]].concat());
+        let set = signal_set(&[&STOP_SIGNALS[..], &[libc::SIGHUP]].concat());
         assert_eq!(libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()), 0);
         // A closed connection is reported as an error, not by a signal.
         libc::signal(libc::SIGPIPE, libc::SIG_IGN);
     }
 }
 
-fn signals(which: &[libc::c_int]) -> libc::sigset_t {
+fn signal_set(signals: &[libc::c_int]) -> libc::sigset_t {
     // SAFETY: sigemptyset initialises the set before sigaddset changes it.
     unsafe {
         let mut set = std::mem::zeroed();
         libc::sigemptyset(&mut set);
-        which.iter().for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
+        signals.iter().for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
         set
     }
 }
 
-/// Waits for a HUP. Returns false if none came in time.
-pub fn hangup(patience: Duration) -> bool {
-    let patience = libc::timespec {
-        tv_sec: patience.as_secs() as libc::time_t,
-        tv_nsec: patience.subsec_nanos().into(),
-    };
+/// Waits for SIGHUP. Returns false on timeout.
+pub fn wait_for_sighup(timeout: Duration) -> bool {
+    let timeout =
+        libc::timespec { tv_sec: timeout.as_secs() as libc::time_t, tv_nsec: timeout.subsec_nanos().into() };
     // SAFETY: the kernel reads the set and the time, and writes nothing.
-    unsafe { libc::sigtimedwait(&signals(&[libc::SIGHUP]), std::ptr::null_mut(), &patience) == libc::SIGHUP }
+    unsafe {
+        libc::sigtimedwait(&signal_set(&[libc::SIGHUP]), std::ptr::null_mut(), &timeout) == libc::SIGHUP
+    }
 }
 
 fn next_signal() -> libc::c_int {
-    let (set, mut signal) = (signals(&ENDS), 0);
+    let (set, mut signal) = (signal_set(&STOP_SIGNALS), 0);
     // SAFETY: both pointers refer to live values.
     assert_eq!(unsafe { libc::sigwait(&set, &mut signal) }, 0);
     signal
 }
 
-fn name_of(signal: libc::c_int) -> &'static str {
+fn describe_signal(signal: libc::c_int) -> &'static str {
     if signal == libc::SIGINT { "on Ctrl-C" } else { "on TERM" }
 }
 
 /// Pins this thread to one core. If the core does not exist, that is logged, and the thread stays unpinned.
-fn pin_to(core: usize) {
-    // SAFETY: a cpu_set is plain bits, for which zero is valid; the kernel only reads it. CPU_SET asserts the bound.
+fn pin_to_core(core: usize) {
+    // SAFETY: all zeros are a valid `cpu_set_t`, and the kernel only reads it. `CPU_SET` checks the bounds.
     let result = unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(core, &mut set);

@@ -1,9 +1,9 @@
-//! Why a data directory could not be opened. In all these cases nothing has been written to it.
+//! Errors of opening or formatting a data directory.
 
 use quorate_base::ports::{DiskFault, File};
 use quorate_base::{Build, ClusterId, Index, NodeId};
 
-use crate::snapshot::BadSnapshot;
+use crate::snapshot::SnapshotFileError;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
@@ -20,54 +20,61 @@ pub enum OpenError {
         "super is missing but {file} exists: part of the data directory is lost; restore super, or replace this member by a \
          new one"
     )]
-    SuperMissing { file: File },
+    SuperblockMissing { file: File },
 
     #[error(
         "super is all zeros: formatting was interrupted; this node has never voted, so empty the directory and run `quorate \
          format` again"
     )]
-    Unfinished,
+    FormatInterrupted,
 
     #[error("{0}")]
-    Snapshot(#[from] BadSnapshot),
+    Snapshot(#[from] SnapshotFileError),
 
     #[error("{file} exists already; format only an empty directory, or pass another one")]
     Exists { file: File },
 
     #[error("{file} at offset {offset} is not quorate's; pass the directory that holds this node's data")]
-    Strange { file: File, offset: u64 },
+    ForeignFile { file: File, offset: u64 },
 
     #[error(
         "{file} at offset {offset} belongs to cluster {found}, this is {expected}; pass the data directory of \
          this cluster"
     )]
-    OtherCluster { file: File, offset: u64, found: ClusterId, expected: ClusterId },
+    WrongCluster { file: File, offset: u64, found: ClusterId, expected: ClusterId },
 
     #[error(
         "{file} at offset {offset} belongs to node {found}, this is node {expected}; pass the data directory of \
          this node"
     )]
-    OtherNode { file: File, offset: u64, found: NodeId, expected: NodeId },
+    WrongNode { file: File, offset: u64, found: NodeId, expected: NodeId },
 
     #[error(
-        "{file} at offset {offset} has format {found}, written by {wrote}; this is {here}, which reads format {known}. \
-         Nothing was changed: start {wrote} again, or a build that reads both"
+        "{file} at offset {offset} has format {found}, written by {written_by}; this is {current_build}, which reads format {supported}. \
+         Nothing was changed: start {written_by} again, or a build that reads both"
     )]
-    Format { file: File, offset: u64, found: u16, known: u16, wrote: Build, here: Build },
+    UnsupportedFormat {
+        file: File,
+        offset: u64,
+        found: u16,
+        supported: u16,
+        written_by: Build,
+        current_build: Build,
+    },
 
     #[error("{file} is missing, it held a part of the log; restore it, or replace this member by a new one")]
     Missing { file: File },
 
     #[error(
-        "{file} ends at offset {have}, it must be {need} bytes; it was cut short: restore it, or replace this \
+        "{file} ends at offset {actual}, it must be {expected} bytes; it was cut short: restore it, or replace this \
          member by a new one"
     )]
-    Truncated { file: File, have: u64, need: u64 },
+    Truncated { file: File, actual: u64, expected: u64 },
 
     #[error(
-        "super is damaged at offset {offset}: {why}; this node's promises are lost: replace this member by a new one"
+        "super is damaged at offset {offset}: {reason}; this node's promises are lost: replace this member by a new one"
     )]
-    SuperDamaged { offset: u64, why: &'static str },
+    SuperblockDamaged { offset: u64, reason: &'static str },
 
     #[error(
         "super is older than {file} at offset {offset}: an old copy was restored, or its writes were lost; this node's \
@@ -79,7 +86,7 @@ pub enum OpenError {
         "batch {index} is lost: {file} at offset {offset} is damaged and, with one voter, no other copy exists; \
          restore a backup"
     )]
-    Lost { index: Index, file: File, offset: u64 },
+    BatchLost { index: Index, file: File, offset: u64 },
 
     #[error(
         "the snapshot comes from a build that did not support restoring; save it again from a newer build"
@@ -87,5 +94,5 @@ pub enum OpenError {
     OldSnapshot,
 
     #[error("the log's sizes are invalid: {0}; correct them and format again")]
-    Params(&'static str),
+    InvalidParams(&'static str),
 }

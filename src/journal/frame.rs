@@ -1,37 +1,37 @@
-//! The frame: a 4 KiB block in a segment's header zone, in which a node records what it knows of its log.
+//! A frame is a 4 KiB block of log metadata in a segment's header zone.
 //!
-//! Each batch has a frame, written together with its body; the batch is durable when both writes are. The frame repeats the
-//! heads of this batch and of those before it, with their places. So a head survives in its body, in its own frame and in
-//! the frames that follow. A *state* frame belongs to no batch: it starts a segment, or stores the durable watermark when
-//! no more batches are in flight.
+//! Each batch has a frame, which is written concurrently with its body. The batch is durable when both writes are. The frame
+//! repeats the headers and locations of its batch and the preceding batches, so each header has redundant copies in several
+//! frames. A *state* frame belongs to no batch. It starts a segment, or records the durable watermark when no batches are in
+//! flight.
 
 use std::collections::VecDeque;
 
-use quorate_base::{Block, BlockMut, BootCount, ClusterId, Index, NodeId, PAGE, sum};
+use quorate_base::{Block, BlockMut, BootCount, ClusterId, Index, NodeId, PAGE, checksum};
 
-use crate::layout::Place;
-use crate::{BATCH_HEAD, BatchHead};
+use crate::layout::BatchLocation;
+use crate::{BATCH_HEADER_BYTES, BatchHeader};
 
-/// Heads in a frame: that of its batch and those of the last batches before it.
-pub const HEADS_MAX: usize = 24;
+/// The maximum number of batch headers in a frame.
+pub const HEADERS_MAX: usize = 24;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QFRM");
 pub const VERSION: u16 = 1;
-const FIXED: usize = 128;
-const ENTRY: usize = BATCH_HEAD + 16;
-const _: () = assert!(FIXED + HEADS_MAX * ENTRY <= PAGE);
+const FIXED_BYTES: usize = 128;
+const ENTRY_BYTES: usize = BATCH_HEADER_BYTES + 16;
+const _: () = assert!(FIXED_BYTES + HEADERS_MAX * ENTRY_BYTES <= PAGE);
 
-/// A head and its place, encoded as in a frame.
+/// A batch header and its location, encoded as in a frame.
 #[derive(Clone, Copy, Debug)]
-pub struct Entry([u8; ENTRY]);
+pub struct Entry([u8; ENTRY_BYTES]);
 
 impl Entry {
-    pub fn new(head: &BatchHead, place: Place) -> Entry {
-        let mut bytes = [0; ENTRY];
-        bytes[..BATCH_HEAD].copy_from_slice(&head.encode());
-        bytes[BATCH_HEAD..BATCH_HEAD + 4].copy_from_slice(&place.file.to_le_bytes());
-        bytes[BATCH_HEAD + 4..BATCH_HEAD + 8].copy_from_slice(&place.slot.to_le_bytes());
-        bytes[BATCH_HEAD + 8..BATCH_HEAD + 12].copy_from_slice(&place.page.to_le_bytes());
+    pub fn new(header: &BatchHeader, location: BatchLocation) -> Entry {
+        let mut bytes = [0; ENTRY_BYTES];
+        bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header.encode());
+        bytes[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + 4].copy_from_slice(&location.file.to_le_bytes());
+        bytes[BATCH_HEADER_BYTES + 4..BATCH_HEADER_BYTES + 8].copy_from_slice(&location.slot.to_le_bytes());
+        bytes[BATCH_HEADER_BYTES + 8..BATCH_HEADER_BYTES + 12].copy_from_slice(&location.page.to_le_bytes());
         Entry(bytes)
     }
 }
@@ -41,8 +41,8 @@ impl Entry {
 /// ```text
 ///  0 magic u32 | 4 crc u32 over the rest | 8 version u16 | 10 kind u16 | 12 count u32 | 16 cluster u128
 /// 32 node u8, zero | 40 boot u64 | 48 sequence u64 | 56 file u32 | 60 slot u32 | 64 era u64
-/// 72 after u64 | 80 watermark u64 | 88 index u64 | 96 first u64 | 104 generation u64 | 112 commit u64 | 120 zero
-/// 128 entries, newest first, each: head 128 | file u32 | slot u32 | page u32 | zero u32
+/// 72 era_start u64 | 80 watermark u64 | 88 index u64 | 96 first_index u64 | 104 generation u64 | 112 commit u64 | 120 zero
+/// 128 entries, newest first, each: header 128 | file u32 | slot u32 | page u32 | zero u32
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame {
@@ -51,27 +51,27 @@ pub struct Frame {
     pub node: NodeId,
     /// The boot count of the node when it wrote the frame.
     pub boot: BootCount,
-    /// The sequence number of the segment that it belongs to; every reuse of a file gets a new one.
+    /// The sequence number of the frame's segment. Each reuse of a file gets a new number.
     pub sequence: u64,
     /// The file and slot that the frame was written for. If it is found elsewhere, the write was misdirected.
     pub file: u32,
     pub slot: u32,
-    /// Increases whenever the end of the log is set anew: at every open, cut and restart. Batches above `after` that an
-    /// older era wrote are no longer part of the log.
+    /// A new *era* begins whenever the log is opened, truncated or restarted from a snapshot. Batches above `era_start` that were
+    /// written in an older era are no longer part of the log.
     pub era: u64,
-    pub after: Index,
-    /// Every batch up to here was on stable media when this was written.
+    pub era_start: Index,
+    /// All batches up to this index were durable when the frame was written.
     pub watermark: Index,
     /// The index of the frame's batch; in a state frame, the end of the log.
     pub index: Index,
     /// The first index of the segment.
-    pub first: Index,
+    pub first_index: Index,
     /// The superblock's generation when this was written. If the superblock on disk is older, it was rolled back.
     pub generation: u64,
-    /// Every batch up to here was committed, and on stable media, when this was written. Release 0.2.0 writes 0 and does
-    /// not read it.
+    /// All batches up to this index were committed and durable when the frame was written. Release 0.2.0 writes 0 and ignores the
+    /// field.
     pub commit: Index,
-    /// The number of heads that follow. `encode` ignores it and counts the heads that it is given.
+    /// The number of headers in the frame. `encode` ignores this field and counts its argument instead.
     pub count: u32,
 }
 
@@ -83,7 +83,7 @@ pub enum Kind {
 
 /// Why a block of the header zone is not a frame that this build can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BadFrame {
+pub enum FrameError {
     /// Never written.
     Blank,
     Damaged,
@@ -92,11 +92,11 @@ pub enum BadFrame {
 }
 
 impl Frame {
-    /// `heads` are in ascending order; the last ones that fit are encoded.
-    pub fn encode(&self, heads: &VecDeque<Entry>) -> Block {
+    /// Encodes the frame with the last `HEADERS_MAX` of `headers`, which must be in ascending order.
+    pub fn encode(&self, headers: &VecDeque<Entry>) -> Block {
         let mut block = BlockMut::zeroed(PAGE);
         let out = block.bytes_mut();
-        let count = heads.len().min(HEADS_MAX);
+        let count = headers.len().min(HEADERS_MAX);
         let kind: u16 = match self.kind {
             Kind::Batch => 1,
             Kind::State => 2,
@@ -112,44 +112,44 @@ impl Frame {
         out[56..60].copy_from_slice(&self.file.to_le_bytes());
         out[60..64].copy_from_slice(&self.slot.to_le_bytes());
         out[64..72].copy_from_slice(&self.era.to_le_bytes());
-        out[72..80].copy_from_slice(&self.after.0.to_le_bytes());
+        out[72..80].copy_from_slice(&self.era_start.0.to_le_bytes());
         out[80..88].copy_from_slice(&self.watermark.0.to_le_bytes());
         out[88..96].copy_from_slice(&self.index.0.to_le_bytes());
-        out[96..104].copy_from_slice(&self.first.0.to_le_bytes());
+        out[96..104].copy_from_slice(&self.first_index.0.to_le_bytes());
         out[104..112].copy_from_slice(&self.generation.to_le_bytes());
         out[112..120].copy_from_slice(&self.commit.0.to_le_bytes());
-        for (nth, entry) in heads.iter().rev().take(count).enumerate() {
-            out[FIXED + nth * ENTRY..][..ENTRY].copy_from_slice(&entry.0);
+        for (index, entry) in headers.iter().rev().take(count).enumerate() {
+            out[FIXED_BYTES + index * ENTRY_BYTES..][..ENTRY_BYTES].copy_from_slice(&entry.0);
         }
-        let crc = sum::crc32c(&out[8..]);
+        let crc = checksum::crc32c(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         block.freeze()
     }
 
-    /// Decodes a page of a header zone. Does not check whether the frame was written for the place where it was found.
-    pub fn decode(page: &[u8]) -> Result<Frame, BadFrame> {
-        let Some(page) = page.first_chunk::<PAGE>() else { return Err(BadFrame::Damaged) };
-        let u16_at = |at: usize| u16::from_le_bytes(page[at..at + 2].try_into().unwrap());
-        let u32_at = |at: usize| u32::from_le_bytes(page[at..at + 4].try_into().unwrap());
-        let u64_at = |at: usize| u64::from_le_bytes(page[at..at + 8].try_into().unwrap());
+    /// Decodes a page of a header zone. Does not check for a misdirected write.
+    pub fn decode(page: &[u8]) -> Result<Frame, FrameError> {
+        let Some(page) = page.first_chunk::<PAGE>() else { return Err(FrameError::Damaged) };
+        let u16_at = |offset: usize| u16::from_le_bytes(page[offset..offset + 2].try_into().unwrap());
+        let u32_at = |offset: usize| u32::from_le_bytes(page[offset..offset + 4].try_into().unwrap());
+        let u64_at = |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
         if u32_at(0) != MAGIC {
-            let blank = page.iter().all(|&byte| byte == 0);
-            return Err(if blank { BadFrame::Blank } else { BadFrame::Damaged });
+            let is_blank = page.iter().all(|&byte| byte == 0);
+            return Err(if is_blank { FrameError::Blank } else { FrameError::Damaged });
         }
-        if u32_at(4) != sum::crc32c(&page[8..]) {
-            return Err(BadFrame::Damaged);
+        if u32_at(4) != checksum::crc32c(&page[8..]) {
+            return Err(FrameError::Damaged);
         }
         if u16_at(8) != VERSION {
-            return Err(BadFrame::Version(u16_at(8)));
+            return Err(FrameError::Version(u16_at(8)));
         }
         let kind = match u16_at(10) {
             1 => Kind::Batch,
             2 => Kind::State,
-            _ => return Err(BadFrame::Damaged),
+            _ => return Err(FrameError::Damaged),
         };
         let count = u32_at(12);
-        if count as usize > HEADS_MAX || (kind == Kind::Batch && count == 0) {
-            return Err(BadFrame::Damaged);
+        if count as usize > HEADERS_MAX || (kind == Kind::Batch && count == 0) {
+            return Err(FrameError::Damaged);
         }
         Ok(Frame {
             kind,
@@ -160,24 +160,27 @@ impl Frame {
             file: u32_at(56),
             slot: u32_at(60),
             era: u64_at(64),
-            after: Index(u64_at(72)),
+            era_start: Index(u64_at(72)),
             watermark: Index(u64_at(80)),
             index: Index(u64_at(88)),
-            first: Index(u64_at(96)),
+            first_index: Index(u64_at(96)),
             generation: u64_at(104),
             commit: Index(u64_at(112)),
             count,
         })
     }
 
-    /// The heads in `page`, from which this frame was decoded; newest first.
-    pub fn heads<'a>(&self, page: &'a [u8]) -> impl Iterator<Item = (BatchHead, Place)> + 'a {
-        page[FIXED..FIXED + self.count as usize * ENTRY].chunks_exact(ENTRY).filter_map(|entry| {
-            let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().unwrap());
-            let head = BatchHead::decode(entry).ok()?;
-            let (file, slot) = (u32_at(BATCH_HEAD), u32_at(BATCH_HEAD + 4));
-            Some((head, Place { file, slot, page: u32_at(BATCH_HEAD + 8) }))
-        })
+    /// Iterates over the batch headers, newest first. `page` must be the page from which this frame was decoded.
+    pub fn headers<'a>(&self, page: &'a [u8]) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
+        page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES]
+            .chunks_exact(ENTRY_BYTES)
+            .filter_map(|entry| {
+                let u32_at =
+                    |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
+                let header = BatchHeader::decode(entry).ok()?;
+                let (file, slot) = (u32_at(BATCH_HEADER_BYTES), u32_at(BATCH_HEADER_BYTES + 4));
+                Some((header, BatchLocation { file, slot, page: u32_at(BATCH_HEADER_BYTES + 8) }))
+            })
     }
 
     pub fn new(kind: Kind, index: Index) -> Frame {
@@ -190,10 +193,10 @@ impl Frame {
             file: 0,
             slot: 0,
             era: 0,
-            after: Index(0),
+            era_start: Index(0),
             watermark: Index(0),
             index,
-            first: Index(0),
+            first_index: Index(0),
             generation: 0,
             commit: Index(0),
             count: 0,
@@ -206,14 +209,15 @@ mod tests {
     use quorate_base::{Chain, Epoch, Nanos};
 
     use super::*;
-    use crate::Builder;
+    use crate::BatchBuilder;
 
-    fn heads(count: u64) -> VecDeque<Entry> {
-        let head = |n| {
-            let batch = Builder::default().seal(ClusterId(1), Epoch(1), Index(n), Chain(0), 0, 0, Nanos(0));
-            Entry::new(batch.head(), Place { file: 3, slot: n as u32, page: 7 })
+    fn headers(count: u64) -> VecDeque<Entry> {
+        let header = |n| {
+            let batch =
+                BatchBuilder::default().seal(ClusterId(1), Epoch(1), Index(n), Chain(0), 0, 0, Nanos(0));
+            Entry::new(batch.header(), BatchLocation { file: 3, slot: n as u32, page: 7 })
         };
-        (1..=count).map(head).collect()
+        (1..=count).map(header).collect()
     }
 
     fn sample() -> Frame {
@@ -224,9 +228,9 @@ mod tests {
             file: 3,
             slot: 30,
             era: 4,
-            after: Index(5),
+            era_start: Index(5),
             watermark: Index(6),
-            first: Index(1),
+            first_index: Index(1),
             generation: 8,
             commit: Index(5),
             ..Frame::new(Kind::Batch, Index(30))
@@ -234,23 +238,23 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_round_trips_with_its_newest_heads_first() {
-        let page = sample().encode(&heads(30));
-        let again = Frame::decode(&page).unwrap();
-        assert_eq!(again, Frame { count: HEADS_MAX as u32, ..sample() });
-        let found: Vec<u64> = again.heads(&page).map(|(head, _)| head.index.0).collect();
-        assert_eq!(found, (7..=30).rev().collect::<Vec<_>>());
-        assert_eq!(again.heads(&page).next().unwrap().1, Place { file: 3, slot: 30, page: 7 });
+    fn frame_round_trips_with_newest_headers_first() {
+        let page = sample().encode(&headers(30));
+        let decoded = Frame::decode(&page).unwrap();
+        assert_eq!(decoded, Frame { count: HEADERS_MAX as u32, ..sample() });
+        let indexes: Vec<u64> = decoded.headers(&page).map(|(header, _)| header.index.0).collect();
+        assert_eq!(indexes, (7..=30).rev().collect::<Vec<_>>());
+        assert_eq!(decoded.headers(&page).next().unwrap().1, BatchLocation { file: 3, slot: 30, page: 7 });
     }
 
     #[test]
-    fn every_flipped_byte_is_noticed() {
-        let page = sample().encode(&heads(3));
-        for at in 0..PAGE {
-            let mut bad = page.to_vec();
-            bad[at] ^= 0x40;
-            assert_eq!(Frame::decode(&bad), Err(BadFrame::Damaged), "byte {at}");
+    fn every_flipped_byte_is_detected() {
+        let page = sample().encode(&headers(3));
+        for offset in 0..PAGE {
+            let mut corrupted = page.to_vec();
+            corrupted[offset] ^= 0x40;
+            assert_eq!(Frame::decode(&corrupted), Err(FrameError::Damaged), "byte {offset}");
         }
-        assert_eq!(Frame::decode(&[0; PAGE]), Err(BadFrame::Blank));
+        assert_eq!(Frame::decode(&[0; PAGE]), Err(FrameError::Blank));
     }
 }

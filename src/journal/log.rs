@@ -1,25 +1,25 @@
-//! The log's table in memory: where each batch is stored, which files are in use, where the next batch goes.
+//! The in-memory index of the log. It tracks the location of each batch and the segment files in use.
 //!
-//! It assigns places and encodes frames. It does no I/O and does not know which writes are in flight: `Store` schedules the
-//! writes, and `recover` builds the table from the disk.
+//! [`Log`] assigns locations and encodes frames. It does no I/O and does not track writes in flight. The store stage schedules
+//! the writes, and `recover` rebuilds the index from disk.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate_base::ports::File;
 use quorate_base::{Block, ClusterId, Index};
 
-use crate::frame::{Entry, Frame, HEADS_MAX, Kind};
-use crate::layout::{Params, Place, STATE_SLOTS, Segment, pages};
-use crate::parcel::Base;
-use crate::superblock::Super;
-use crate::{Batch, BatchHead};
+use crate::frame::{Entry, Frame, HEADERS_MAX, Kind};
+use crate::layout::{BatchLocation, Params, STATE_SLOTS, Segment, page_count};
+use crate::message::Base;
+use crate::superblock::Superblock;
+use crate::{Batch, BatchHeader};
 
 /// The state of a log index on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub index: Index,
-    /// The batch's head, if any copy of it survived.
-    pub head: Option<BatchHead>,
+    /// The batch's header, if any copy of it survived.
+    pub header: Option<BatchHeader>,
     pub state: SlotState,
 }
 
@@ -27,10 +27,10 @@ pub struct Slot {
 pub enum SlotState {
     /// Readable and intact.
     Present,
-    /// There was a batch, but it cannot be read. This node never claims that it was absent: an intact copy or proof of absence
-    /// must come from other members.
+    /// A batch was written here but cannot be read. The node must never report it as absent, because it may have acknowledged the
+    /// batch. An intact copy or a proof of absence must come from other members.
     Unknown {
-        /// It is above every durable watermark: it may be a write that power loss tore before it was acknowledged.
+        /// The slot is above every durable watermark, so it may be an unacknowledged write that was torn by a power loss.
         torn: bool,
     },
 }
@@ -41,21 +41,21 @@ impl Slot {
     }
 }
 
-/// A slot and its place. The place is `None` if only a watermark shows that there was a batch.
+/// A slot and its location. The location is `None` if only a watermark proves that the batch existed.
 #[derive(Clone, Copy, Debug)]
-pub struct Held {
+pub struct LogEntry {
     pub slot: Slot,
-    pub place: Option<Place>,
+    pub location: Option<BatchLocation>,
 }
 
-impl Held {
+impl LogEntry {
     /// The first page after this body.
     fn end_page(&self) -> Option<u32> {
-        Some(self.place?.page + pages(self.slot.head?.length))
+        Some(self.location?.page + page_count(self.slot.header?.length))
     }
 }
 
-/// A write that the log asks for.
+/// A disk write that the caller must perform.
 #[derive(Debug)]
 pub struct Write {
     pub file: File,
@@ -65,35 +65,35 @@ pub struct Write {
 
 /// Why a batch cannot be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoPlace {
+pub enum PlacementError {
     /// No segment file is free.
     Full,
-    /// The place of a repaired batch is unknown until its neighbour is repaired.
-    Later,
+    /// The location of a repaired batch is unknown until its neighbour is repaired.
+    NeighbourUnknown,
 }
 
 #[derive(Debug)]
 pub struct Log {
     pub params: Params,
     /// The superblock as it is on disk. `Store` replaces it when a newer generation is durable.
-    pub sup: Super,
-    /// The point before the first held batch.
+    pub superblock: Superblock,
+    /// The log position just before the first retained batch.
     pub start: Base,
-    pub held: VecDeque<Held>,
+    pub entries: VecDeque<LogEntry>,
     /// Sorted by their first index.
     pub segments: VecDeque<Segment>,
-    pub free: VecDeque<u32>,
-    /// The number of segment files made so far.
-    pub files: u32,
+    pub free_files: VecDeque<u32>,
+    /// The number of segment files created so far.
+    pub file_count: u32,
     pub next_sequence: u64,
     /// The sequence number of the first segment above the base when the log was opened.
     pub first_sequence: u64,
-    /// The newest heads, which the next frames repeat.
-    pub recent: VecDeque<Entry>,
+    /// The newest batch headers, which the next frames repeat.
+    pub recent_headers: VecDeque<Entry>,
     /// Every batch up to here is on stable media, without gaps or damage. `Store` advances it.
     pub durable: Index,
-    /// The watermark that recovery found: a damaged batch at or below it was once durable.
-    pub floor: Index,
+    /// The watermark found by recovery. A damaged batch at or below it was once durable.
+    pub recovered_watermark: Index,
     /// Every batch up to here is known to be committed. `Store` advances it.
     pub commit: Index,
 }
@@ -107,14 +107,14 @@ impl Log {
         self.start
     }
 
-    /// The first index held.
-    pub fn first(&self) -> Index {
+    /// The index of the first retained batch.
+    pub fn first_index(&self) -> Index {
         self.start.index.next()
     }
 
-    /// The last index held, including unknown slots.
-    pub fn last(&self) -> Index {
-        Index(self.start.index.0 + self.held.len() as u64)
+    /// The last index of the log, including unknown slots.
+    pub fn last_index(&self) -> Index {
+        Index(self.start.index.0 + self.entries.len() as u64)
     }
 
     pub fn durable(&self) -> Index {
@@ -123,364 +123,378 @@ impl Log {
 
     /// Every batch up to here has been on stable media, though some may be damaged now.
     pub fn watermark(&self) -> Index {
-        self.durable.max(self.floor)
+        self.durable.max(self.recovered_watermark)
     }
 
-    /// The commit point, as far as this disk holds the log.
+    /// The commit index, capped at the locally durable index.
     pub fn commit(&self) -> Index {
         self.commit.min(self.durable)
     }
 
     pub fn slot(&self, index: Index) -> Option<&Slot> {
-        self.held(index).map(|held| &held.slot)
+        self.entry(index).map(|entry| &entry.slot)
     }
 
     pub fn slots(&self) -> impl Iterator<Item = &Slot> {
-        self.held.iter().map(|held| &held.slot)
+        self.entries.iter().map(|entry| &entry.slot)
     }
 
-    /// The place of a batch, if it is known.
-    pub fn place(&self, index: Index) -> Option<Place> {
-        self.held(index)?.place
+    pub fn location(&self, index: Index) -> Option<BatchLocation> {
+        self.entry(index)?.location
     }
 
-    pub fn held(&self, index: Index) -> Option<&Held> {
-        self.held.get(index.0.checked_sub(self.first().0)? as usize)
+    pub fn entry(&self, index: Index) -> Option<&LogEntry> {
+        self.entries.get(index.0.checked_sub(self.first_index().0)? as usize)
     }
 
-    pub fn held_mut(&mut self, index: Index) -> Option<&mut Held> {
-        let nth = index.0.checked_sub(self.first().0)? as usize;
-        self.held.get_mut(nth)
+    pub fn entry_mut(&mut self, index: Index) -> Option<&mut LogEntry> {
+        let position = index.0.checked_sub(self.first_index().0)? as usize;
+        self.entries.get_mut(position)
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.sup.cluster
+        self.superblock.cluster
     }
 
     /// The superblock as it is on disk.
-    pub fn sup(&self) -> &Super {
-        &self.sup
+    pub fn superblock(&self) -> &Superblock {
+        &self.superblock
     }
 
-    pub fn set_super(&mut self, sup: Super) {
-        self.sup = sup;
+    pub fn set_superblock(&mut self, superblock: Superblock) {
+        self.superblock = superblock;
     }
 
     pub fn set_present(&mut self, index: Index) {
-        if let Some(held) = self.held_mut(index) {
-            held.slot.state = SlotState::Present;
+        if let Some(entry) = self.entry_mut(index) {
+            entry.slot.state = SlotState::Present;
         }
     }
 
-    /// Marks a batch as damaged that was intact and can no longer be read.
+    /// Marks a previously intact batch as unreadable.
     pub fn set_unknown(&mut self, index: Index) {
-        if let Some(held) = self.held_mut(index) {
-            held.slot.state = SlotState::Unknown { torn: false };
+        if let Some(entry) = self.entry_mut(index) {
+            entry.slot.state = SlotState::Unknown { torn: false };
         }
     }
 
-    /// The head of a present batch, with the file and page of its body.
-    pub fn lies(&self, index: Index) -> Option<(BatchHead, u32, u32)> {
-        self.lay(index).filter(|_| self.slot(index).is_some_and(Slot::is_present))
+    /// The header of an intact batch, with the file and page of its body.
+    pub fn locate_present(&self, index: Index) -> Option<(BatchHeader, u32, u32)> {
+        self.locate(index).filter(|_| self.slot(index).is_some_and(Slot::is_present))
     }
 
-    /// The same, whether or not the batch can be read there.
-    pub fn lay(&self, index: Index) -> Option<(BatchHead, u32, u32)> {
-        let held = self.held(index)?;
-        let (head, place) = (held.slot.head?, held.place?);
-        Some((head, place.file, place.page))
+    /// Like `locate_present`, but also for a damaged batch.
+    pub fn locate(&self, index: Index) -> Option<(BatchHeader, u32, u32)> {
+        let entry = self.entry(index)?;
+        let (header, location) = (entry.slot.header?, entry.location?);
+        Some((header, location.file, location.page))
     }
 
     pub fn has_segment(&self) -> bool {
         !self.segments.is_empty()
     }
 
-    /// The number of the next segment file to make.
+    /// The number of the next segment file to create.
     pub fn next_file(&self) -> u32 {
-        self.files
+        self.file_count
     }
 
-    /// Adds the segment file that was just made to the free ones.
+    /// Adds a newly created segment file to the free list.
     pub fn add_file(&mut self) {
-        self.free.push_back(self.files);
-        self.files += 1;
+        self.free_files.push_back(self.file_count);
+        self.file_count += 1;
     }
 
     /// The number of segment files in use, and of free ones.
-    pub fn space(&self) -> (usize, usize) {
-        (self.segments.len(), self.free.len())
+    pub fn segment_counts(&self) -> (usize, usize) {
+        (self.segments.len(), self.free_files.len())
     }
 
-    /// Bytes of segments that the log has used since it was opened, including those above its base at that time. A small batch
-    /// counts with its whole slot, a large one with its pages. Decreases only at a cut.
-    pub fn taken(&self) -> u64 {
-        (self.next_sequence - self.first_sequence) * self.params.segment_bytes - self.rest()
+    /// The cumulative segment space consumed since the log was opened, including the segments above the base at that time. A
+    /// small batch counts with its slot's share of a segment, and a large batch with its pages. Only a truncation decreases the
+    /// value.
+    pub fn used_bytes(&self) -> u64 {
+        (self.next_sequence - self.first_sequence) * self.params.segment_bytes - self.segment_free_bytes()
     }
 
-    /// Bytes left for the log, without the reserved segments. `grows`: more segment files can be made.
-    pub fn left(&self, grows: bool) -> u64 {
+    /// The space left for the log, excluding reserved segments. With `can_grow`, this includes files that can still be created.
+    pub fn free_bytes(&self, can_grow: bool) -> u64 {
         let params = &self.params;
-        let more = if grows { params.files_max().saturating_sub(self.files) } else { 0 };
-        let segments = (self.free.len() as u64 + u64::from(more)).saturating_sub(params.kept.into());
-        segments * params.segment_bytes + self.rest()
+        let creatable = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
+        let segments = (self.free_files.len() as u64 + u64::from(creatable))
+            .saturating_sub(params.reserved_segments.into());
+        segments * params.segment_bytes + self.segment_free_bytes()
     }
 
     /// Bytes left in the current segment: in proportion to its free slots or its free pages, whichever is less.
-    fn rest(&self) -> u64 {
+    fn segment_free_bytes(&self) -> u64 {
         let Some(segment) = self.segments.back() else { return 0 };
-        let slots = self.last().next().0.saturating_sub(segment.first.0) * self.params.segment_bytes
+        let slots = self.last_index().next().0.saturating_sub(segment.first_index.0)
+            * self.params.segment_bytes
             / u64::from(self.params.slots());
-        let here = |held: &&Held| held.place.is_some_and(|place| place.file == segment.file);
-        let end = self.held.back().filter(here).and_then(Held::end_page).unwrap_or(0);
+        let is_in_segment =
+            |entry: &&LogEntry| entry.location.is_some_and(|location| location.file == segment.file);
+        let end = self.entries.back().filter(is_in_segment).and_then(LogEntry::end_page).unwrap_or(0);
         let pages = u64::from(end.saturating_sub(self.params.header_slots)) * self.params.segment_bytes
             / u64::from(self.params.segment_pages() - self.params.header_slots);
         self.params.segment_bytes.saturating_sub(slots.max(pages))
     }
 
-    /// Assigns a place to the next batch. Returns the writes to make; the batch may be acknowledged when all of them are
+    /// Assigns a location to the next batch and returns the required writes. The batch may be acknowledged once all of them are
     /// durable.
-    pub fn append(&mut self, batch: &Batch) -> Result<Vec<Write>, NoPlace> {
-        let head = *batch.head();
-        assert_eq!(head.index, self.last().next(), "batches are appended in order");
+    pub fn append(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
+        let header = *batch.header();
+        assert_eq!(header.index, self.last_index().next(), "batches are appended in order");
         assert!(batch.block().len() <= self.params.batch_max(), "a batch must fit one segment");
         if let Some(prev) =
-            self.held.back().map_or(Some(self.start.chain), |held| Some(held.slot.head?.chain))
+            self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain))
         {
-            assert_eq!(prev, head.prev, "batch {} does not continue this log", head.index);
+            assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
         }
         let mut writes = Vec::with_capacity(3);
-        let place = match self.next_place(head.index, head.length) {
-            Some(place) => place,
+        let location = match self.next_location(header.index, header.length) {
+            Some(location) => location,
             None => {
-                let segment = self.open_segment(head.index).ok_or(NoPlace::Full)?;
+                let segment = self.open_segment(header.index).ok_or(PlacementError::Full)?;
                 self.segments.push_back(segment);
                 writes.push(self.state_frame());
-                Place { file: segment.file, slot: STATE_SLOTS, page: self.params.header_slots }
+                BatchLocation { file: segment.file, slot: STATE_SLOTS, page: self.params.header_slots }
             }
         };
-        let slot = Slot { index: head.index, head: Some(head), state: SlotState::Present };
-        self.held.push_back(Held { slot, place: Some(place) });
-        self.recent.push_back(Entry::new(&head, place));
-        if self.recent.len() > HEADS_MAX {
-            self.recent.pop_front();
+        let slot = Slot { index: header.index, header: Some(header), state: SlotState::Present };
+        self.entries.push_back(LogEntry { slot, location: Some(location) });
+        self.recent_headers.push_back(Entry::new(&header, location));
+        if self.recent_headers.len() > HEADERS_MAX {
+            self.recent_headers.pop_front();
         }
         let frame =
-            Frame { slot: place.slot, ..self.frame(Kind::Batch, head.index, self.segments.len() - 1) };
-        writes.push(body(place, batch));
+            Frame { slot: location.slot, ..self.frame(Kind::Batch, header.index, self.segments.len() - 1) };
+        writes.push(body_write(location, batch));
         writes.push(Write {
-            file: File::Segment(place.file),
-            offset: place.frame_offset(),
-            block: frame.encode(&self.recent),
+            file: File::Segment(location.file),
+            offset: location.frame_offset(),
+            block: frame.encode(&self.recent_headers),
         });
         Ok(writes)
     }
 
-    /// Writes the durable watermark into the state slot that does not hold the newest state frame.
+    /// Returns the write of a state frame with the current watermark. It overwrites the older of the two state slots.
     pub fn state_frame(&mut self) -> Write {
-        let nth = self.segments.len() - 1;
-        let slot = self.segments[nth].state_slot;
-        self.segments[nth].state_slot = 1 - slot;
-        let frame = Frame { slot, ..self.frame(Kind::State, self.last(), nth) };
+        let position = self.segments.len() - 1;
+        let slot = self.segments[position].state_slot;
+        self.segments[position].state_slot = 1 - slot;
+        let frame = Frame { slot, ..self.frame(Kind::State, self.last_index(), position) };
         Write {
             file: File::Segment(frame.file),
             offset: u64::from(slot) * quorate_base::PAGE as u64,
-            block: frame.encode(&self.recent),
+            block: frame.encode(&self.recent_headers),
         }
     }
 
-    fn frame(&self, kind: Kind, index: Index, nth: usize) -> Frame {
-        let segment = &self.segments[nth];
+    fn frame(&self, kind: Kind, index: Index, position: usize) -> Frame {
+        let segment = &self.segments[position];
         Frame {
-            cluster: self.sup.cluster,
-            node: self.sup.node,
-            boot: self.sup.marks.boot,
+            cluster: self.superblock.cluster,
+            node: self.superblock.node,
+            boot: self.superblock.hard_state.boot,
             sequence: segment.sequence,
             file: segment.file,
-            era: self.sup.era,
-            after: self.sup.after,
+            era: self.superblock.era,
+            era_start: self.superblock.era_start,
             watermark: self.watermark(),
-            first: segment.first,
-            generation: self.sup.generation,
+            first_index: segment.first_index,
+            generation: self.superblock.generation,
             commit: self.commit(),
             ..Frame::new(kind, index)
         }
     }
 
-    /// The place after the last batch, if its segment has room.
-    fn next_place(&self, index: Index, length: u32) -> Option<Place> {
+    /// The location after the last batch, or `None` if the batch does not fit into the current segment.
+    fn next_location(&self, index: Index, length: u32) -> Option<BatchLocation> {
         let segment = self.segments.back()?;
-        let page = match self.held.back() {
-            Some(held) if held.place.is_some_and(|place| place.file == segment.file) => held.end_page()?,
-            _ if segment.first == index => self.params.header_slots,
+        let page = match self.entries.back() {
+            Some(entry) if entry.location.is_some_and(|location| location.file == segment.file) => {
+                entry.end_page()?
+            }
+            _ if segment.first_index == index => self.params.header_slots,
             _ => return None,
         };
         let slot = segment.slot_of(index, &self.params)?;
-        (page + pages(length) <= self.params.segment_pages()).then_some(Place {
+        (page + page_count(length) <= self.params.segment_pages()).then_some(BatchLocation {
             file: segment.file,
             slot,
             page,
         })
     }
 
-    fn open_segment(&mut self, first: Index) -> Option<Segment> {
-        let file = self.free.pop_front()?;
+    fn open_segment(&mut self, first_index: Index) -> Option<Segment> {
+        let file = self.free_files.pop_front()?;
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        Some(Segment { file, sequence, first, state_slot: 0 })
+        Some(Segment { file, sequence, first_index, state_slot: 0 })
     }
 
-    /// Returns the writes that restore `batch` in its slot. As far as the lost batch is known, it must be the same one.
-    pub fn repair(&mut self, batch: &Batch) -> Result<Vec<Write>, NoPlace> {
-        let head = *batch.head();
-        let place = match self.held(head.index).expect("checked by the caller").place {
-            Some(place) => place,
-            None => self.place_of(head.index, head.length)?,
+    /// Returns the writes that restore `batch` in its slot. The batch must satisfy `matches_slot`.
+    pub fn repair(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
+        let header = *batch.header();
+        let location = match self.entry(header.index).expect("checked by the caller").location {
+            Some(location) => location,
+            None => self.infer_location(header.index, header.length)?,
         };
-        let held = self.held_mut(head.index).expect("checked by the caller");
-        held.place = Some(place);
-        held.slot.head = Some(head);
-        let frame = self.frame_again(head.index);
-        self.recall();
-        Ok(vec![body(place, batch), frame])
+        let entry = self.entry_mut(header.index).expect("checked by the caller");
+        entry.location = Some(location);
+        entry.slot.header = Some(header);
+        let frame = self.rebuild_frame(header.index);
+        self.refresh_recent_headers();
+        Ok(vec![body_write(location, batch), frame])
     }
 
     /// Whether `batch` matches everything that is known about the lost batch in its slot.
-    pub fn fits(&self, batch: &Batch) -> bool {
-        let head = batch.head();
-        let Some(held) = self.held(head.index) else { return false };
-        if let Some(known) = held.slot.head {
-            return known == *head;
+    pub fn matches_slot(&self, batch: &Batch) -> bool {
+        let header = batch.header();
+        let Some(entry) = self.entry(header.index) else { return false };
+        if let Some(known_header) = entry.slot.header {
+            return known_header == *header;
         }
-        let chain = |index: Index| match self.held(index) {
-            Some(held) => held.slot.head.map(|head| head.chain),
+        let chain = |index: Index| match self.entry(index) {
+            Some(entry) => entry.slot.header.map(|header| header.chain),
             None => (index == self.start.index).then_some(self.start.chain),
         };
-        let next = self.held(head.index.next()).and_then(|held| held.slot.head);
-        head.cluster == self.sup.cluster
+        let next = self.entry(header.index.next()).and_then(|entry| entry.slot.header);
+        header.cluster == self.superblock.cluster
             && batch.block().len() <= self.params.batch_max()
-            && chain(head.index.prev()).is_none_or(|prev| prev == head.prev)
-            && next.is_none_or(|next| next.prev == head.chain)
+            && chain(header.index.prev()).is_none_or(|prev| prev == header.prev)
+            && next.is_none_or(|next| next.prev == header.chain)
     }
 
-    /// Encodes the frame of a held batch again, with the heads before it, back to the first unknown one.
-    pub fn frame_again(&self, index: Index) -> Write {
-        let place =
-            self.held(index).and_then(|held| held.place).expect("only batches with a place have frames");
-        let nth = self.segment_of(place.file).expect("a place lies in a segment in use");
-        let frame = Frame { slot: place.slot, ..self.frame(Kind::Batch, index, nth) };
+    /// Re-encodes the frame of a retained batch. It includes the preceding headers, stopping at an unknown one.
+    pub fn rebuild_frame(&self, index: Index) -> Write {
+        let location = self
+            .entry(index)
+            .and_then(|entry| entry.location)
+            .expect("only batches with a place have frames");
+        let position = self.segment_position(location.file).expect("a place lies in a segment in use");
+        let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, index, position) };
         Write {
-            file: File::Segment(place.file),
-            offset: place.frame_offset(),
-            block: frame.encode(&self.heads_up_to(index)),
+            file: File::Segment(location.file),
+            offset: location.frame_offset(),
+            block: frame.encode(&self.headers_up_to(index)),
         }
     }
 
-    fn heads_up_to(&self, index: Index) -> VecDeque<Entry> {
-        let mut heads = VecDeque::new();
-        let mut at = index;
-        while heads.len() < HEADS_MAX {
-            let Some(held) = self.held(at) else { break };
-            let (Some(head), Some(place)) = (held.slot.head, held.place) else { break };
-            heads.push_front(Entry::new(&head, place));
-            at = at.prev();
+    fn headers_up_to(&self, index: Index) -> VecDeque<Entry> {
+        let mut headers = VecDeque::new();
+        let mut current = index;
+        while headers.len() < HEADERS_MAX {
+            let Some(entry) = self.entry(current) else { break };
+            let (Some(header), Some(location)) = (entry.slot.header, entry.location) else { break };
+            headers.push_front(Entry::new(&header, location));
+            current = current.prev();
         }
-        heads
+        headers
     }
 
-    /// Recomputes the newest heads after the log's end has changed.
-    pub fn recall(&mut self) {
-        self.recent = self.heads_up_to(self.last());
+    /// Recomputes `recent_headers` after the end of the log has changed.
+    pub fn refresh_recent_headers(&mut self) {
+        self.recent_headers = self.headers_up_to(self.last_index());
     }
 
-    fn segment_of(&self, file: u32) -> Option<usize> {
+    fn segment_position(&self, file: u32) -> Option<usize> {
         self.segments.iter().position(|segment| segment.file == file)
     }
 
-    /// Derives the place of a batch from its neighbours. If they do not determine it, the batch gets a segment of its own.
-    fn place_of(&mut self, index: Index, length: u32) -> Result<Place, NoPlace> {
+    /// Infers the location of a batch from its neighbours. If it fits into no existing segment, the batch gets a new segment.
+    fn infer_location(&mut self, index: Index, length: u32) -> Result<BatchLocation, PlacementError> {
         let params = self.params;
-        let covering =
-            self.segments.iter().rev().find(|s| s.first <= index && s.slot_of(index, &params).is_some());
+        let covering = self
+            .segments
+            .iter()
+            .rev()
+            .find(|segment| segment.first_index <= index && segment.slot_of(index, &params).is_some());
         if let Some(segment) = covering.copied() {
             let slot = segment.slot_of(index, &params).expect("the segment covers the index");
-            let before =
-                self.held(index.prev()).filter(|held| held.place.is_some_and(|p| p.file == segment.file));
-            let next = self.held(index.next()).and_then(|held| held.place);
-            let page = match before.and_then(Held::end_page) {
+            let previous = self
+                .entry(index.prev())
+                .filter(|entry| entry.location.is_some_and(|location| location.file == segment.file));
+            let next = self.entry(index.next()).and_then(|entry| entry.location);
+            let page = match previous.and_then(LogEntry::end_page) {
                 Some(page) => Some(page),
-                None if segment.first == index => Some(params.header_slots),
-                None => {
-                    next.filter(|p| p.file == segment.file).and_then(|p| p.page.checked_sub(pages(length)))
-                }
+                None if segment.first_index == index => Some(params.header_slots),
+                None => next
+                    .filter(|location| location.file == segment.file)
+                    .and_then(|location| location.page.checked_sub(page_count(length))),
             };
-            // The next batch in this segment limits the space, or else the segment's end.
-            let bound = next.filter(|p| p.file == segment.file).map_or(params.segment_pages(), |p| p.page);
+            // The body must end before the next batch of this segment, or before the end of the segment.
+            let page_limit = next
+                .filter(|location| location.file == segment.file)
+                .map_or(params.segment_pages(), |location| location.page);
             match page {
-                Some(page) if page >= params.header_slots && page + pages(length) <= bound => {
-                    return Ok(Place { file: segment.file, slot, page });
+                Some(page) if page >= params.header_slots && page + page_count(length) <= page_limit => {
+                    return Ok(BatchLocation { file: segment.file, slot, page });
                 }
-                // The neighbours contradict each other, or the segment was full: the batch was in another one.
+                // The neighbours are inconsistent, or this segment was full and the batch was in another one.
                 Some(_) => {}
-                None => return Err(NoPlace::Later),
+                None => return Err(PlacementError::NeighbourUnknown),
             }
         }
-        let segment = self.open_segment(index).ok_or(NoPlace::Full)?;
-        let at = self.segments.partition_point(|s| s.first <= index);
-        self.segments.insert(at, segment);
-        Ok(Place { file: segment.file, slot: STATE_SLOTS, page: params.header_slots })
+        let segment = self.open_segment(index).ok_or(PlacementError::Full)?;
+        let position = self.segments.partition_point(|segment| segment.first_index <= index);
+        self.segments.insert(position, segment);
+        Ok(BatchLocation { file: segment.file, slot: STATE_SLOTS, page: params.header_slots })
     }
 
     /// Drops all batches above `after`. The superblock must have recorded this durably before anything is appended.
-    pub fn cut(&mut self, after: Index) {
-        let keep = after.0.saturating_sub(self.start.index.0) as usize;
-        self.held.truncate(keep);
+    pub fn truncate(&mut self, after: Index) {
+        let new_len = after.0.saturating_sub(self.start.index.0) as usize;
+        self.entries.truncate(new_len);
         self.durable = self.durable.min(after);
-        self.floor = self.floor.min(after);
-        self.release();
-        self.recall();
+        self.recovered_watermark = self.recovered_watermark.min(after);
+        self.release_segments();
+        self.refresh_recent_headers();
     }
 
     /// Drops all batches: the log continues after `base`.
     pub fn restart(&mut self, base: Base) {
-        self.held.clear();
+        self.entries.clear();
         self.start = base;
         self.durable = base.index;
-        self.floor = base.index;
-        self.release();
-        self.recall();
+        self.recovered_watermark = base.index;
+        self.release_segments();
+        self.refresh_recent_headers();
     }
 
     /// Frees segments that hold only batches below `below`; returns how many.
     pub fn recycle(&mut self, below: Index) -> usize {
-        let before = self.free.len();
+        let free_before = self.free_files.len();
         // A segment ends where the next one begins.
-        while self.segments.len() > 1 && self.segments[1].first <= below {
-            let end = self.segments[1].first;
-            if self.first() < end {
-                // The log cannot start after a batch whose head is unknown.
-                let Some(head) = self.held(end.prev()).and_then(|held| held.slot.head) else { break };
-                self.held.drain(..(end.0 - self.first().0) as usize);
-                self.start = Base::of(&head);
+        while self.segments.len() > 1 && self.segments[1].first_index <= below {
+            let end = self.segments[1].first_index;
+            if self.first_index() < end {
+                // The new start of the log is derived from this header, so stop if it is unknown.
+                let Some(header) = self.entry(end.prev()).and_then(|entry| entry.slot.header) else { break };
+                self.entries.drain(..(end.0 - self.first_index().0) as usize);
+                self.start = Base::from_header(&header);
             }
-            self.release();
+            self.release_segments();
         }
-        self.free.len() - before
+        self.free_files.len() - free_before
     }
 
-    /// Frees segment files without a held batch.
-    pub fn release(&mut self) {
-        let used: BTreeSet<u32> = self.held.iter().filter_map(|held| Some(held.place?.file)).collect();
-        let free = &mut self.free;
+    /// Moves the segments that hold no retained batch to the free list.
+    pub fn release_segments(&mut self) {
+        let used: BTreeSet<u32> =
+            self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
+        let free_files = &mut self.free_files;
         self.segments.retain(|segment| {
             let in_use = used.contains(&segment.file);
             if !in_use {
-                free.push_back(segment.file);
+                free_files.push_back(segment.file);
             }
             in_use
         });
     }
 }
 
-fn body(place: Place, batch: &Batch) -> Write {
-    Write { file: File::Segment(place.file), offset: place.body_offset(), block: batch.block().clone() }
+fn body_write(location: BatchLocation, batch: &Batch) -> Write {
+    Write { file: File::Segment(location.file), offset: location.body_offset(), block: batch.block().clone() }
 }

@@ -1,164 +1,169 @@
 //! Page files, and the root file that makes a checkpoint valid.
 //!
-//! Page files consist of *places* of equal size. Each place holds one strip of the checkpoints' stream, or is free. A checkpoint's
-//! [`Root`] lists its strips with their places. The root is stored as the snapshot file of its index, so it is sealed, kept and
-//! removed like a snapshot. A place is free if no root on the disk lists it.
+//! Page files consist of equally sized *slots*, each of which can hold one extent of the checkpoint stream. A checkpoint's
+//! [`Root`] maps its extents to slots. The root is stored as the snapshot file of its index, so it is sealed, retained and
+//! removed like a snapshot. A slot is free if no root on disk lists it.
 //!
 //! ```text
-//! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 strip size u32 | 20 strips u32 | 24 manifest length u32
-//!       28 zero u32 | 32 crc u32 of the rest | 36 crc u32 of the head before it | 40 strips | manifest
-//! strip  0 number u64 | 8 hash u64 | 16 place u32
+//! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 extent size u32 | 20 extents u32 | 24 manifest length u32
+//!       28 zero u32 | 32 crc u32 of the body | 36 crc u32 of bytes 0..36 | 40 extents | manifest
+//! extent 0 number u64 | 8 checksum u64 | 16 slot u32
 //! ```
-//! The head has the magic and the checksum of a snapshot's first chunk. So an older build reports a newer format, not damage.
+//! The header has the same magic and checksum layout as a snapshot chunk, so an older build reports a newer format instead of
+//! damage.
 
 use quorate_base::ports::File;
-use quorate_base::{Block, BlockMut, Index, PAGE, sum};
+use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 
 use crate::Params;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
-/// The number of this format among those of snapshot files.
+/// Roots and snapshots share one sequence of format versions.
 pub const VERSION: u16 = 6;
-const HEAD: usize = 40;
-const STRIP: usize = 20;
+const HEADER_BYTES: usize = 40;
+const EXTENT_ENTRY_BYTES: usize = 20;
 
-/// The largest strip. A synced log write that queues behind one waits about a millisecond on a disk of 250 MB/s.
-pub const STRIP_MAX: u64 = 256 << 10;
+/// The maximum extent size. A log write that queues behind such an extent waits about a millisecond on a 250 MB/s disk.
+pub const EXTENT_MAX: u64 = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Strip {
+pub struct Extent {
     pub number: u64,
-    /// The hash of all its bytes, including those that are no longer in use.
-    pub check: u64,
-    pub place: u32,
+    /// Covers the whole extent, including bytes that are no longer live.
+    pub checksum: u64,
+    pub slot: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root {
     pub index: Index,
-    pub strip_bytes: u64,
+    pub extent_bytes: u64,
     /// Sorted by number.
-    pub strips: Vec<Strip>,
-    /// The state's own description of the checkpoint.
+    pub extents: Vec<Extent>,
+    /// The checkpoint's manifest, which is opaque to this crate.
     pub manifest: Vec<u8>,
 }
 
 impl Params {
-    /// The size of a strip. It follows from the segment size, so a small directory has small strips.
-    pub fn strip_bytes(&self) -> u64 {
-        (self.segment_bytes / 128).next_power_of_two().clamp(PAGE as u64, STRIP_MAX)
+    /// The extent size. It is derived from the segment size, so a small directory has small extents.
+    pub fn extent_bytes(&self) -> u64 {
+        (self.segment_bytes / 128).next_power_of_two().clamp(PAGE as u64, EXTENT_MAX)
     }
 }
 
-/// The number of places in a page file. A file of the largest strips has 1 GiB.
-pub fn places_per_file(strip_bytes: u64) -> u32 {
-    (strip_bytes / 64) as u32
+/// The number of slots in a page file. With the largest extents, a file holds 1 GiB.
+pub fn slots_per_file(extent_bytes: u64) -> u32 {
+    (extent_bytes / 64) as u32
 }
 
-/// The file and the offset of a place.
-pub fn locate(place: u32, strip_bytes: u64) -> (File, u64) {
-    let per_file = places_per_file(strip_bytes);
-    (File::Pages(place / per_file), u64::from(place % per_file) * strip_bytes)
+/// The file and byte offset of a slot.
+pub fn locate(slot: u32, extent_bytes: u64) -> (File, u64) {
+    let per_file = slots_per_file(extent_bytes);
+    (File::Pages(slot / per_file), u64::from(slot % per_file) * extent_bytes)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
 impl Root {
     pub fn encode(&self) -> Block {
-        let mut block = BlockMut::with_capacity(self.length());
-        block.grow(HEAD);
-        for Strip { number, check, place } in &self.strips {
-            [&number.to_le_bytes()[..], &check.to_le_bytes(), &place.to_le_bytes()]
+        let mut block = BlockMut::with_capacity(self.encoded_len());
+        block.grow(HEADER_BYTES);
+        for Extent { number, checksum, slot } in &self.extents {
+            [&number.to_le_bytes()[..], &checksum.to_le_bytes(), &slot.to_le_bytes()]
                 .iter()
                 .for_each(|part| block.extend(part));
         }
         block.extend(&self.manifest);
-        let (head, rest) = block.bytes_mut().split_at_mut(HEAD);
-        head[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        head[4..6].copy_from_slice(&VERSION.to_le_bytes());
-        head[8..16].copy_from_slice(&self.index.0.to_le_bytes());
-        head[16..20].copy_from_slice(&(self.strip_bytes as u32).to_le_bytes());
-        head[20..24].copy_from_slice(&(self.strips.len() as u32).to_le_bytes());
-        head[24..28].copy_from_slice(&(self.manifest.len() as u32).to_le_bytes());
-        head[32..36].copy_from_slice(&sum::crc32c(rest).to_le_bytes());
-        let crc = sum::crc32c(&head[..36]);
-        head[36..40].copy_from_slice(&crc.to_le_bytes());
+        let (header, rest) = block.bytes_mut().split_at_mut(HEADER_BYTES);
+        header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
+        header[4..6].copy_from_slice(&VERSION.to_le_bytes());
+        header[8..16].copy_from_slice(&self.index.0.to_le_bytes());
+        header[16..20].copy_from_slice(&(self.extent_bytes as u32).to_le_bytes());
+        header[20..24].copy_from_slice(&(self.extents.len() as u32).to_le_bytes());
+        header[24..28].copy_from_slice(&(self.manifest.len() as u32).to_le_bytes());
+        header[32..36].copy_from_slice(&checksum::crc32c(rest).to_le_bytes());
+        let crc = checksum::crc32c(&header[..36]);
+        header[36..40].copy_from_slice(&crc.to_le_bytes());
         block.freeze()
     }
 
-    /// The length of the root that begins with these bytes; `None` if they do not begin with an intact head of a root.
-    pub fn length_of(bytes: &[u8]) -> Option<usize> {
-        let head = bytes.first_chunk::<HEAD>()?;
-        let is_root = u32_at(head, 0) == MAGIC && u32_at(head, 4) == u32::from(VERSION);
-        (is_root && u32_at(head, 36) == sum::crc32c(&head[..36]))
-            .then(|| HEAD + STRIP * u32_at(head, 20) as usize + u32_at(head, 24) as usize)
+    /// Returns the encoded length of the root, or `None` if `bytes` does not start with a valid root header.
+    pub fn peek_len(bytes: &[u8]) -> Option<usize> {
+        let header = bytes.first_chunk::<HEADER_BYTES>()?;
+        let is_root = u32_at(header, 0) == MAGIC && u32_at(header, 4) == u32::from(VERSION);
+        (is_root && u32_at(header, 36) == checksum::crc32c(&header[..36])).then(|| {
+            HEADER_BYTES + EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize + u32_at(header, 24) as usize
+        })
     }
 
-    /// `None`: the bytes do not begin with an intact root.
+    /// Returns `None` if `bytes` does not start with a valid root.
     pub fn decode(bytes: &[u8]) -> Option<Root> {
-        let (head, rest) = bytes.get(..Root::length_of(bytes)?)?.split_at(HEAD);
-        let (strips, manifest) = rest.split_at(STRIP * u32_at(head, 20) as usize);
-        let strip = |bytes: &[u8]| Strip {
+        let (header, rest) = bytes.get(..Root::peek_len(bytes)?)?.split_at(HEADER_BYTES);
+        let (extents, manifest) = rest.split_at(EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize);
+        let decode_extent = |bytes: &[u8]| Extent {
             number: u64_at(bytes, 0),
-            check: u64_at(bytes, 8),
-            place: u32_at(bytes, 16),
+            checksum: u64_at(bytes, 8),
+            slot: u32_at(bytes, 16),
         };
         let root = Root {
-            index: Index(u64_at(head, 8)),
-            strip_bytes: u32_at(head, 16).into(),
-            strips: strips.chunks(STRIP).map(strip).collect(),
+            index: Index(u64_at(header, 8)),
+            extent_bytes: u32_at(header, 16).into(),
+            extents: extents.chunks(EXTENT_ENTRY_BYTES).map(decode_extent).collect(),
             manifest: manifest.to_vec(),
         };
-        let is_valid = u32_at(head, 32) == sum::crc32c(rest)
-            && root.strip_bytes.is_power_of_two()
-            && (PAGE as u64..=STRIP_MAX).contains(&root.strip_bytes)
-            && root.strips.is_sorted_by(|a, b| a.number < b.number);
+        let is_valid = u32_at(header, 32) == checksum::crc32c(rest)
+            && root.extent_bytes.is_power_of_two()
+            && (PAGE as u64..=EXTENT_MAX).contains(&root.extent_bytes)
+            && root.extents.is_sorted_by(|a, b| a.number < b.number);
         is_valid.then_some(root)
     }
 
-    /// The length of the encoded root.
-    fn length(&self) -> usize {
-        HEAD + STRIP * self.strips.len() + self.manifest.len()
+    fn encoded_len(&self) -> usize {
+        HEADER_BYTES + EXTENT_ENTRY_BYTES * self.extents.len() + self.manifest.len()
     }
 
-    /// The size of its strips.
-    pub fn bytes(&self) -> u64 {
-        self.strips.len() as u64 * self.strip_bytes
+    /// The total size of the checkpoint's extents.
+    pub fn total_bytes(&self) -> u64 {
+        self.extents.len() as u64 * self.extent_bytes
     }
 
-    pub fn strip(&self, number: u64) -> Option<Strip> {
-        self.strips.binary_search_by_key(&number, |strip| strip.number).ok().map(|at| self.strips[at])
+    pub fn extent(&self, number: u64) -> Option<Extent> {
+        self.extents
+            .binary_search_by_key(&number, |extent| extent.number)
+            .ok()
+            .map(|index| self.extents[index])
     }
 
-    /// The places of a range of the stream. `None` if the root does not list all of its strips.
-    pub fn extents(&self, mut at: u64, len: usize) -> Option<Vec<Extent>> {
-        let (size, end, mut extents) = (self.strip_bytes, at + len as u64, Vec::new());
-        while at < end {
-            let (strip, within) = (self.strip(at / size)?, at % size);
-            let len = (size - within).min(end - at) as usize;
-            let (file, start) = locate(strip.place, size);
-            let skip = within as usize % PAGE;
-            let (offset, pages) = (start + within - skip as u64, (skip + len).next_multiple_of(PAGE));
-            extents.push(Extent { file, offset, pages, skip, len });
-            at += len as u64;
+    /// Maps a range of the stream to disk reads. Returns `None` if the range overlaps an extent that this root does not list.
+    pub fn plan_reads(&self, mut position: u64, len: usize) -> Option<Vec<AlignedRead>> {
+        let (size, end, mut reads) = (self.extent_bytes, position + len as u64, Vec::new());
+        while position < end {
+            let (extent, extent_offset) = (self.extent(position / size)?, position % size);
+            let len = (size - extent_offset).min(end - position) as usize;
+            let (file, start) = locate(extent.slot, size);
+            let skip = extent_offset as usize % PAGE;
+            let (offset, aligned_len) =
+                (start + extent_offset - skip as u64, (skip + len).next_multiple_of(PAGE));
+            reads.push(AlignedRead { file, offset, aligned_len, skip, len });
+            position += len as u64;
         }
-        Some(extents)
+        Some(reads)
     }
 }
 
-/// A read of whole pages from one strip, and the part of them that is wanted.
+/// A page-aligned read within one extent. The requested data is the `len` bytes after the first `skip` bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent {
+pub struct AlignedRead {
     pub file: File,
     pub offset: u64,
     /// The length of the read, in bytes.
-    pub pages: usize,
+    pub aligned_len: usize,
     pub skip: usize,
     pub len: usize,
 }
@@ -168,29 +173,29 @@ mod tests {
     use super::*;
 
     fn root() -> Root {
-        let strips =
-            [(3, 70), (4, 2), (9, 0)].map(|(number, place)| Strip { number, check: number << 40, place });
-        Root { index: Index(12), strip_bytes: 8192, strips: strips.to_vec(), manifest: vec![7; 300] }
+        let extents =
+            [(3, 70), (4, 2), (9, 0)].map(|(number, slot)| Extent { number, checksum: number << 40, slot });
+        Root { index: Index(12), extent_bytes: 8192, extents: extents.to_vec(), manifest: vec![7; 300] }
     }
 
     #[test]
-    fn a_root_round_trips_and_every_flipped_byte_is_noticed() {
+    fn root_round_trips_and_detects_every_flipped_byte() {
         let bytes = root().encode();
         assert_eq!(Root::decode(bytes.padded()), Some(root()));
-        for at in 0..bytes.len() {
-            let mut bad = bytes.padded().to_vec();
-            bad[at] ^= 1;
-            assert_eq!(Root::decode(&bad), None, "byte {at}");
+        for offset in 0..bytes.len() {
+            let mut corrupted = bytes.padded().to_vec();
+            corrupted[offset] ^= 1;
+            assert_eq!(Root::decode(&corrupted), None, "byte {offset}");
         }
     }
 
     #[test]
-    fn a_range_across_two_strips_is_read_from_both_places() {
+    fn range_across_two_extents_reads_both_slots() {
         let root = root();
-        let found = root.extents(4 * 8192 - 100, 4300).unwrap();
-        let found: Vec<_> = found.iter().map(|e| (e.file, e.offset, e.pages, e.skip, e.len)).collect();
+        let reads = root.plan_reads(4 * 8192 - 100, 4300).unwrap();
+        let reads: Vec<_> = reads.iter().map(|e| (e.file, e.offset, e.aligned_len, e.skip, e.len)).collect();
         let file = File::Pages(0);
-        assert_eq!(found, [(file, 70 * 8192 + 4096, 4096, 3996, 100), (file, 2 * 8192, 8192, 0, 4200)]);
-        assert!(root.extents(5 * 8192 - 1, 2).is_none());
+        assert_eq!(reads, [(file, 70 * 8192 + 4096, 4096, 3996, 100), (file, 2 * 8192, 8192, 0, 4200)]);
+        assert!(root.plan_reads(5 * 8192 - 1, 2).is_none());
     }
 }

@@ -1,15 +1,14 @@
-//! Recovery: decides for each slot what is on this disk, and what this node may tell others about it.
+//! Log recovery. Classifies each slot on disk, which determines what this node may report about it to its peers.
 //!
-//! A slot is *present* if its body is intact and is the batch that the latest frame names. A slot is *cut*, and the log ends
-//! before it, only if power loss explains all damage: body and frame are both bad, above every durable watermark, and within
-//! the window that may have been in flight. Any other damaged slot is *unknown*: there was a batch, and this node never claims
-//! that there was none. With a single voter no other copy exists: an unknown slot above the watermark is cut, one below it
-//! stops the server.
+//! A slot is *present* if its body is intact and matches the latest frame. A slot is *truncated*, with everything after it, only
+//! if a power loss explains the damage. That requires a bad body and a bad frame, above every durable watermark and within the
+//! in-flight window. Any other damaged slot is *unknown*, and the node never reports it as absent. A sole voter has no other
+//! copy, so it truncates an unknown slot above the watermark and fails to start on one below it.
 //!
-//! A batch below the watermark whose own frame is intact counts as present without a look at its body, since this disk has
-//! confirmed both as durable. If the body has rotted since, the next read (for `apply`, or for a lagging follower) detects
-//! it, as it does when a batch rots after recovery. Reading the whole log, of which gigabytes may be kept for followers, took
-//! seconds. Tools read every body. A single voter cannot get another copy, so it reads those that no snapshot covers.
+//! A batch below the watermark with an intact frame counts as present without reading its body, because the disk has confirmed
+//! both as durable. Later corruption is detected when the body is next read, for the apply stage or for a lagging follower. This
+//! saves seconds at startup, since gigabytes of log may be retained for followers. Tools read every body. A sole voter reads
+//! every body that no snapshot covers, because it cannot fetch another copy.
 //!
 //! Opening rewrites damaged frames of intact bodies, then the superblock, with a new boot count and a new era that begins at
 //! the end of this log. A crash between any two of these writes does not change what the next recovery decides.
@@ -17,467 +16,560 @@
 use std::collections::BTreeSet;
 
 use quorate_base::planted::{self, Bug};
-use quorate_base::ports::{DiskFault, File, Media};
+use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, MemberId, NodeId, PAGE};
 
-use crate::layout::{Params, Place, STATE_SLOTS, Segment, pages};
-use crate::log::{Held, Log, Slot, SlotState};
-use crate::parcel::{Base, Marks};
-use crate::scan::{self, FileSeen, Testimony, Window, Word};
-use crate::superblock::{self, FILE_BYTES, Super};
-use crate::{BATCH_MAX, Batch, BatchHead, OpenError, flag, snapshot};
+use crate::layout::{BatchLocation, Params, STATE_SLOTS, Segment, page_count};
+use crate::log::{Log, LogEntry, Slot, SlotState};
+use crate::message::{Base, HardState};
+use crate::scan::{self, BatchRecord, BufferedReader, FileScan, LogScan};
+use crate::superblock::{self, FILE_BYTES, Superblock};
+use crate::{BATCH_MAX, Batch, BatchHeader, OpenError, flag, snapshot};
 
-/// An opened directory: what this node knows before it sends any message.
+/// The recovered state of a data directory.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedJournal {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Including this boot, which is already durable.
-    pub marks: Marks,
-    /// To be passed to `Store::new`. Its `slots` are all live indices, from `first` to `last`.
+    /// Includes the new boot count, which is already durable.
+    pub hard_state: HardState,
+    /// The recovered log, to be passed to `Store::new`.
     pub log: Log,
-    /// Snapshot files present, sealed or not; `snapshot::check` verifies them.
+    /// The indexes of all snapshot files, sealed or not. `snapshot::read_verified` verifies them.
     pub snapshots: Vec<Index>,
-    pub report: Report,
+    pub report: RecoveryReport,
 }
 
 /// Recovery's findings, for the operator's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct RecoveryReport {
     pub segments: usize,
     pub free_segments: usize,
-    pub present: u64,
-    pub unknown: Vec<Index>,
-    /// The log was ended after this index: the batches above it had never been acknowledged.
-    pub cut: Option<Cut>,
+    pub present_slots: u64,
+    pub unknown_slots: Vec<Index>,
+    /// Set if recovery truncated a torn tail of the log.
+    pub truncation: Option<Truncation>,
     /// Damaged frames of intact bodies that were rewritten.
-    pub frames_healed: u64,
+    pub frames_repaired: u64,
     pub bad_frames: u64,
-    pub bad_supers: u64,
+    pub bad_superblocks: u64,
     pub unreadable_pages: u64,
     pub watermark: Index,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct Truncation {
     pub after: Index,
     /// Dropped slots, from the first bad one to the last one known.
     pub slots: u64,
-    /// With a single voter: the first dropped slot was above the watermark, but had an intact frame, so it may once have been
-    /// whole.
-    pub unproven: bool,
+    /// Whether the first dropped slot had an intact frame, so that it may once have been complete. Only a sole voter truncates
+    /// such a slot.
+    pub had_intact_frame: bool,
 }
 
-/// The expected owner of the directory. `None` is not checked.
+/// The expected owner of the directory. A field that is `None` is not checked.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Expect {
+pub struct ExpectedOwner {
     pub cluster: Option<ClusterId>,
     pub node: Option<NodeId>,
 }
 
 /// Recovery's decisions about a disk. Nothing has been written yet.
 #[derive(Debug)]
-pub struct Examined {
-    pub sup: Super,
+pub struct RecoveryPlan {
+    pub superblock: Superblock,
     pub log: Log,
-    pub files: Vec<FileSeen>,
+    pub files: Vec<FileScan>,
     pub snapshots: Vec<Index>,
-    pub report: Report,
+    pub report: RecoveryReport,
     /// Present batches whose own frame is damaged.
-    heal: Vec<Index>,
-    /// Intact bodies directly after the log's end that would continue it.
-    ghosts: Vec<Place>,
-    /// Segment files that were made, but that the superblock does not count.
-    uncounted: Vec<File>,
+    frames_to_repair: Vec<Index>,
+    /// Intact bodies of truncated batches that could be mistaken for the continuation of the log.
+    stale_bodies: Vec<BatchLocation>,
+    /// Segment files that exist but are not recorded in the superblock.
+    orphan_files: Vec<File>,
 }
 
-/// Opens a data directory for a new boot: examines it, heals frames, then increases the boot count. `chance` must be a new
-/// random number for each call.
+/// Opens a data directory for a new boot. Recovers the log, repairs damaged frames, and increments the boot count. `random` must
+/// be a fresh random number.
 pub fn open(
-    media: &mut impl Media,
+    disk: &mut impl BlockingDisk,
     params: &Params,
-    expect: Expect,
-    chance: u64,
-) -> Result<Opened, OpenError> {
-    let Examined { sup, mut log, snapshots, report, heal, ghosts, uncounted, .. } =
-        judge(media, params, expect, true)?;
-    for file in uncounted {
-        media.remove(file)?;
+    owner: ExpectedOwner,
+    random: u64,
+) -> Result<OpenedJournal, OpenError> {
+    let RecoveryPlan {
+        superblock,
+        mut log,
+        snapshots,
+        report,
+        frames_to_repair,
+        stale_bodies,
+        orphan_files,
+        ..
+    } = plan_recovery(disk, params, owner, true)?;
+    for file in orphan_files {
+        disk.remove(file)?;
     }
-    // Heal the frames first, still in the old era. Once a new era begins, every batch needs its own frame: otherwise the frame
-    // of a batch that was cut earlier could count in its place.
-    for index in heal {
-        let write = log.frame_again(index);
-        media.write(write.file, write.offset, &write.block)?;
+    // Repair the frames first, still in the old era. Once a new era begins, every batch needs its own frame. Otherwise the stale
+    // frame of a truncated batch could be taken for it.
+    for index in frames_to_repair {
+        let write = log.rebuild_frame(index);
+        disk.write(write.file, write.offset, &write.block)?;
     }
-    // Erase batches that were cut, so that they cannot come back. So far a later frame names another batch in their place, but
-    // that frame will not count in the next era.
-    for place in ghosts {
-        media.write(File::Segment(place.file), place.body_offset(), &BlockMut::zeroed(PAGE).freeze())?;
+    // Erase truncated batches so that they cannot reappear. For now a later frame overrides them, but that frame will not count
+    // in the next era.
+    for location in stale_bodies {
+        disk.write(File::Segment(location.file), location.body_offset(), &BlockMut::zeroed(PAGE).freeze())?;
     }
-    let mut next = sup.successor();
-    next.marks.boot = next.marks.boot.next(chance);
-    next.marks.commit = log.commit;
+    let mut next = superblock.successor();
+    next.hard_state.boot = next.hard_state.boot.next(random);
+    next.hard_state.commit = log.commit;
     if planted::is(Bug::PromiseAtOpen) {
-        (next.marks.promised, next.marks.vote) = (Epoch(next.marks.promised.0 + 1), None);
+        (next.hard_state.promised, next.hard_state.vote) = (Epoch(next.hard_state.promised.0 + 1), None);
     }
-    next.begin_era(log.last());
+    next.begin_era(log.last_index());
     next.watermark = log.watermark();
-    next.recycled = log.start().index;
+    next.recycled_index = log.start().index;
     next.window_batches = params.window_batches;
     log.params.window_batches = params.window_batches;
-    next.write(media)?;
-    let marks = next.marks.clone();
-    log.sup = next;
-    Ok(Opened { cluster: log.sup.cluster, node: log.sup.node, marks, log, snapshots, report })
+    next.write(disk)?;
+    let hard_state = next.hard_state.clone();
+    log.superblock = next;
+    Ok(OpenedJournal {
+        cluster: log.superblock.cluster,
+        node: log.superblock.node,
+        hard_state,
+        log,
+        snapshots,
+        report,
+    })
 }
 
 /// Examines a data directory without writing, and reads every byte of it.
-pub fn examine(media: &mut impl Media, params: &Params, expect: Expect) -> Result<Examined, OpenError> {
-    judge(media, params, expect, false)
+pub fn examine(
+    disk: &mut impl BlockingDisk,
+    params: &Params,
+    owner: ExpectedOwner,
+) -> Result<RecoveryPlan, OpenError> {
+    plan_recovery(disk, params, owner, false)
 }
 
-/// `trusting`: do not read bodies that are below the watermark and have intact frames.
-fn judge(
-    media: &mut impl Media,
+/// With `trust_frames`, bodies below the watermark are not read if their frames are intact.
+fn plan_recovery(
+    disk: &mut impl BlockingDisk,
     params: &Params,
-    expect: Expect,
-    trusting: bool,
-) -> Result<Examined, OpenError> {
+    owner: ExpectedOwner,
+    trust_frames: bool,
+) -> Result<RecoveryPlan, OpenError> {
     if !planted::is(Bug::ReadBeforeLanded) {
-        media.settle()?;
+        disk.wait_for_prior_writes()?;
     }
-    let files = media.files()?;
+    let files = disk.files()?;
     let length = |file: File| files.iter().find(|(name, _)| *name == file).map(|(_, length)| *length);
-    match length(File::Super) {
-        Some(have) if have < FILE_BYTES => {
-            return Err(OpenError::Truncated { file: File::Super, have, need: FILE_BYTES });
+    match length(File::Superblock) {
+        Some(actual) if actual < FILE_BYTES => {
+            return Err(OpenError::Truncated { file: File::Superblock, actual, expected: FILE_BYTES });
         }
         Some(_) => {}
         None => {
-            let other = files.iter().map(|(file, _)| *file).find(|file| matches!(file, File::Segment(_)));
-            return Err(other.map_or(OpenError::NotFormatted, |file| OpenError::SuperMissing { file }));
+            let segment = files.iter().map(|(file, _)| *file).find(|file| matches!(file, File::Segment(_)));
+            return Err(segment.map_or(OpenError::NotFormatted, |file| OpenError::SuperblockMissing { file }));
         }
     }
-    let copies = superblock::read(media);
-    let sup = match superblock::choose(&copies) {
-        Err(OpenError::Unfinished) if scan::has_log(media, &files) => {
-            let why = "it is all zeros, though its log is not";
-            return Err(OpenError::SuperDamaged { offset: 0, why });
+    let copies = superblock::read(disk);
+    let superblock = match superblock::choose_newest(&copies) {
+        Err(OpenError::FormatInterrupted) if scan::has_log(disk, &files) => {
+            let reason = "it is all zeros, though its log is not";
+            return Err(OpenError::SuperblockDamaged { offset: 0, reason });
         }
-        chosen => chosen?,
+        result => result?,
     };
-    check_owner(&sup, expect)?;
-    let params = sup.params(params);
-    params.check().map_err(OpenError::Params)?;
-    let segments: Vec<u32> = (0..sup.files).collect();
-    for &nth in &segments {
-        let (file, need) = (File::Segment(nth), params.segment_bytes);
+    check_owner(&superblock, owner)?;
+    let params = superblock.params(params);
+    params.validate().map_err(OpenError::InvalidParams)?;
+    let segments: Vec<u32> = (0..superblock.file_count).collect();
+    for &file_number in &segments {
+        let (file, expected) = (File::Segment(file_number), params.segment_bytes);
         match length(file) {
             None => return Err(OpenError::Missing { file }),
-            Some(have) if have < need => return Err(OpenError::Truncated { file, have, need }),
+            Some(actual) if actual < expected => return Err(OpenError::Truncated { file, actual, expected }),
             Some(_) => {}
         }
     }
-    // After a crash between making a segment file and counting it in the superblock, the file is unused.
-    let uncounted = files.iter().map(|(file, _)| *file);
-    let uncounted =
-        uncounted.filter(|file| matches!(file, File::Segment(nth) if *nth >= sup.files)).collect();
-    let snapshots = files.iter().filter_map(|(file, _)| file.snapshot());
+    // A crash between creating a segment file and recording it in the superblock leaves an unused file.
+    let orphan_files = files.iter().map(|(file, _)| *file);
+    let orphan_files = orphan_files
+        .filter(|file| matches!(file, File::Segment(file_number) if *file_number >= superblock.file_count))
+        .collect();
+    let snapshots = files.iter().filter_map(|(file, _)| file.snapshot_index());
     let snapshots: Vec<Index> = snapshots.collect::<BTreeSet<_>>().into_iter().collect();
-    let covered = if was_alone(&sup) { newest_sealed(media, sup.cluster, &files) } else { Index(0) };
-    let seen = scan::testimony(media, &sup, &params, &segments, !trusting || was_alone(&sup))?;
-    let mut judge = Judge {
-        sup: &sup,
+    let snapshot_index = if was_sole_voter(&superblock) {
+        newest_sealed_snapshot(disk, superblock.cluster, &files)
+    } else {
+        Index(0)
+    };
+    let scan =
+        scan::scan_log(disk, &superblock, &params, &segments, !trust_frames || was_sole_voter(&superblock))?;
+    let mut classifier = SlotClassifier {
+        superblock: &superblock,
         params: &params,
-        seen: &seen,
-        covered,
-        media: Window::new(media),
-        trusted: Index(0),
+        scan: &scan,
+        snapshot_index,
+        disk: BufferedReader::new(disk),
+        trusted_index: Index(0),
     };
-    judge.trusted = match (trusting, judge.is_alone()) {
+    classifier.trusted_index = match (trust_frames, classifier.is_sole_voter()) {
         (false, _) => Index(0),
-        (true, true) => seen.watermark.min(covered),
-        (true, false) => seen.watermark,
+        (true, true) => scan.watermark.min(snapshot_index),
+        (true, false) => scan.watermark,
     };
-    let mut verdict = judge.all()?;
-    let ghosts = judge.ghosts(&verdict);
-    verdict.unreadable += judge.media.unreadable;
-    let log = table(sup.clone(), &params, &seen, &mut verdict, &segments);
-    let report = Report {
+    let mut verdict = classifier.classify()?;
+    let stale_bodies = classifier.find_stale_bodies(&verdict);
+    verdict.unreadable_pages += classifier.disk.unreadable_pages;
+    let log = build_log(superblock.clone(), &params, &scan, &mut verdict, &segments);
+    let report = RecoveryReport {
         segments: log.segments.len(),
-        free_segments: log.free.len(),
-        present: log.slots().filter(|slot| slot.is_present()).count() as u64,
-        unknown: log.slots().filter(|slot| !slot.is_present()).map(|slot| slot.index).collect(),
-        cut: verdict.cut,
-        frames_healed: verdict.heal.len() as u64,
-        bad_frames: seen.bad_frames,
-        bad_supers: copies.iter().filter(|copy| copy.is_err()).count() as u64,
-        unreadable_pages: verdict.unreadable + seen.unreadable,
-        watermark: seen.watermark,
+        free_segments: log.free_files.len(),
+        present_slots: log.slots().filter(|slot| slot.is_present()).count() as u64,
+        unknown_slots: log.slots().filter(|slot| !slot.is_present()).map(|slot| slot.index).collect(),
+        truncation: verdict.truncation,
+        frames_repaired: verdict.frames_to_repair.len() as u64,
+        bad_frames: scan.bad_frames,
+        bad_superblocks: copies.iter().filter(|copy| copy.is_err()).count() as u64,
+        unreadable_pages: verdict.unreadable_pages + scan.unreadable_pages,
+        watermark: scan.watermark,
     };
-    Ok(Examined { sup, log, files: seen.files, snapshots, report, heal: verdict.heal, ghosts, uncounted })
+    Ok(RecoveryPlan {
+        superblock,
+        log,
+        files: scan.files,
+        snapshots,
+        report,
+        frames_to_repair: verdict.frames_to_repair,
+        stale_bodies,
+        orphan_files,
+    })
 }
 
-fn check_owner(sup: &Super, expect: Expect) -> Result<(), OpenError> {
-    let (file, offset) = (File::Super, 0);
-    match expect {
-        Expect { cluster: Some(expected), .. } if expected != sup.cluster => {
-            Err(OpenError::OtherCluster { file, offset, found: sup.cluster, expected })
+fn check_owner(superblock: &Superblock, owner: ExpectedOwner) -> Result<(), OpenError> {
+    let (file, offset) = (File::Superblock, 0);
+    match owner {
+        ExpectedOwner { cluster: Some(expected), .. } if expected != superblock.cluster => {
+            Err(OpenError::WrongCluster { file, offset, found: superblock.cluster, expected })
         }
-        Expect { node: Some(expected), .. } if expected != sup.node => {
-            Err(OpenError::OtherNode { file, offset, found: sup.node, expected })
+        ExpectedOwner { node: Some(expected), .. } if expected != superblock.node => {
+            Err(OpenError::WrongNode { file, offset, found: superblock.node, expected })
         }
         _ => Ok(()),
     }
 }
 
 /// The index of the newest sealed snapshot.
-fn newest_sealed(media: &mut impl Media, cluster: ClusterId, files: &[(File, u64)]) -> Index {
-    let sealed =
-        |&(file, _): &(File, u64)| file.snapshot().filter(|_| snapshot::look(media, cluster, file).is_ok());
-    files.iter().filter_map(sealed).max().unwrap_or_default()
+fn newest_sealed_snapshot(disk: &mut impl BlockingDisk, cluster: ClusterId, files: &[(File, u64)]) -> Index {
+    let sealed_index = |&(file, _): &(File, u64)| {
+        file.snapshot_index().filter(|_| snapshot::inspect(disk, cluster, file).is_ok())
+    };
+    files.iter().filter_map(sealed_index).max().unwrap_or_default()
 }
 
 /// Whether this node was the only voter when the superblock was written.
-fn was_alone(sup: &Super) -> bool {
-    sup.marks.config.is_alone(MemberId { id: sup.node, incarnation: sup.marks.incarnation })
+fn was_sole_voter(superblock: &Superblock) -> bool {
+    superblock
+        .hard_state
+        .config
+        .is_sole_voter(MemberId { id: superblock.node, incarnation: superblock.hard_state.incarnation })
 }
 
+/// The result of classifying all slots.
 #[derive(Debug, Default)]
 struct Verdict {
     start: Base,
-    held: Vec<Held>,
-    cut: Option<Cut>,
-    heal: Vec<Index>,
-    unreadable: u64,
+    entries: Vec<LogEntry>,
+    truncation: Option<Truncation>,
+    frames_to_repair: Vec<Index>,
+    unreadable_pages: u64,
 }
 
-struct Judge<'a, M> {
-    sup: &'a Super,
+struct SlotClassifier<'a, M> {
+    superblock: &'a Superblock,
     params: &'a Params,
-    seen: &'a Testimony,
-    /// Up to here a snapshot of a single voter covers its batches, so a damaged one is not lost. The snapshot was made from
-    /// batches on the disk, so none of them is a torn write.
-    covered: Index,
-    media: Window<'a, M>,
+    scan: &'a LogScan,
+    /// For a sole voter, the index of its newest snapshot. A damaged batch up to this index is not lost, because the snapshot
+    /// covers it. Nor is it a torn write, because snapshots are made from durable batches.
+    snapshot_index: Index,
+    disk: BufferedReader<'a, M>,
     /// Up to here, a body with an intact frame is not read.
-    trusted: Index,
+    trusted_index: Index,
 }
 
-impl<M: Media> Judge<'_, M> {
-    fn all(&mut self) -> Result<Verdict, OpenError> {
-        let base = self.sup.marks.base;
-        let mut out = Verdict { start: base, ..Verdict::default() };
-        self.below(base, &mut out);
-        self.above(base, &mut out)?;
+impl<M: BlockingDisk> SlotClassifier<'_, M> {
+    fn classify(&mut self) -> Result<Verdict, OpenError> {
+        let base = self.superblock.hard_state.base;
+        let mut verdict = Verdict { start: base, ..Verdict::default() };
+        self.classify_below_base(base, &mut verdict);
+        self.classify_above_base(base, &mut verdict)?;
         if planted::is(Bug::NackCorruptSlot) {
-            while out.held.pop_if(|held| !held.slot.is_present()).is_some() {}
+            while verdict.entries.pop_if(|entry| !entry.slot.is_present()).is_some() {}
         }
-        Ok(out)
+        Ok(verdict)
     }
 
-    /// Batches that the snapshot covers: kept for followers that lag, back to the first damaged one.
-    fn below(&mut self, base: Base, out: &mut Verdict) {
-        let mut at = base.index;
+    /// Recovers the batches that the snapshot covers, which are kept for lagging followers. Walks backwards and stops at the
+    /// first damage.
+    fn classify_below_base(&mut self, base: Base, verdict: &mut Verdict) {
+        let mut index = base.index;
         let mut chain = base.chain;
-        let mut kept = Vec::new();
-        while let Some(word) = self.seen.words.get(&at).copied().filter(|word| word.head.chain == chain) {
-            if at < self.sup.recycled || !self.is_whole(&word) {
+        let mut entries = Vec::new();
+        while let Some(record) =
+            self.scan.records.get(&index).copied().filter(|record| record.header.chain == chain)
+        {
+            if index < self.superblock.recycled_index || !self.is_body_intact(&record) {
                 break;
             }
-            if !self.has_own(&word) {
-                out.heal.push(at);
+            if !self.has_own_frame(&record) {
+                verdict.frames_to_repair.push(index);
             }
-            kept.push(held(at, Some(word.head), SlotState::Present, Some(word.place)));
-            chain = word.head.prev;
-            at = at.prev();
+            entries.push(log_entry(index, Some(record.header), SlotState::Present, Some(record.location)));
+            chain = record.header.prev;
+            index = index.prev();
         }
-        // The oldest batch only provides the log's start: index, epoch and chain.
-        if let Some(oldest) = kept.pop() {
-            let head = oldest.slot.head.expect("just put there");
-            out.heal.retain(|&index| index != head.index);
-            out.start = Base::of(&head);
+        // The oldest batch only supplies the index, epoch and chain at which the log starts.
+        if let Some(oldest) = entries.pop() {
+            let header = oldest.slot.header.expect("just put there");
+            verdict.frames_to_repair.retain(|&index| index != header.index);
+            verdict.start = Base::from_header(&header);
         }
-        out.held.extend(kept.into_iter().rev());
+        verdict.entries.extend(entries.into_iter().rev());
     }
 
-    fn above(&mut self, base: Base, out: &mut Verdict) -> Result<(), OpenError> {
-        let single = self.is_alone();
-        let in_flight = u64::from(self.params.window_batches);
-        let watermark = self.seen.watermark;
+    /// Walks forwards from the base and classifies each slot by the rules in the module documentation.
+    fn classify_above_base(&mut self, base: Base, verdict: &mut Verdict) -> Result<(), OpenError> {
+        let is_sole_voter = self.is_sole_voter();
+        let window_batches = u64::from(self.params.window_batches);
+        let watermark = self.scan.watermark;
         let mut chain = Some(base.chain);
         let mut index = base.index.next();
         loop {
-            let expected = index <= self.seen.last;
-            let word = self.seen.words.get(&index).copied();
-            let near = index.0 <= watermark.0 + in_flight || planted::is(Bug::IgnoreWatermark);
-            let found = match word {
-                Some(word) if self.follows(&word.head, chain, index) && self.is_whole(&word) => Some(word),
-                Some(_) => None,
-                // No frame names it. Its body may still be in its place, after its predecessor.
-                None => self.unannounced(index, chain, out),
-            };
-            if let Some(word) = found {
-                if !self.has_own(&word) {
-                    out.heal.push(index);
+            let is_expected = index <= self.scan.last_index;
+            let record = self.scan.records.get(&index).copied();
+            let is_in_window = index.0 <= watermark.0 + window_batches || planted::is(Bug::IgnoreWatermark);
+            let intact_record = match record {
+                Some(record)
+                    if self.continues_chain(&record.header, chain, index) && self.is_body_intact(&record) =>
+                {
+                    Some(record)
                 }
-                chain = Some(word.head.chain);
-                out.held.push(held(index, Some(word.head), SlotState::Present, Some(word.place)));
-            } else if !expected {
+                Some(_) => None,
+                // No frame records this index, but the body may still be on disk after its predecessor.
+                None => self.find_unframed_batch(index, chain, verdict),
+            };
+            if let Some(record) = intact_record {
+                if !self.has_own_frame(&record) {
+                    verdict.frames_to_repair.push(index);
+                }
+                chain = Some(record.header.chain);
+                verdict.entries.push(log_entry(
+                    index,
+                    Some(record.header),
+                    SlotState::Present,
+                    Some(record.location),
+                ));
+            } else if !is_expected {
                 return Ok(());
             } else {
-                let covered = single && index <= self.covered;
-                let torn = index > watermark && !covered || planted::is(Bug::IgnoreWatermark);
-                let own = word.is_some_and(|word| self.has_own(&word));
-                if (torn && near && (!own || single)) || planted::is(Bug::CutAtFirstBadSum) {
-                    let slots = self.seen.last.0 - index.prev().0;
-                    out.cut = Some(Cut { after: index.prev(), slots, unproven: own });
+                let is_covered = is_sole_voter && index <= self.snapshot_index;
+                let torn = index > watermark && !is_covered || planted::is(Bug::IgnoreWatermark);
+                let has_own_frame = record.is_some_and(|record| self.has_own_frame(&record));
+                // A batch is acknowledged only after both its body and its frame are durable. If its frame is intact, it may have
+                // been acknowledged, so only a sole voter may truncate it.
+                if (torn && is_in_window && (!has_own_frame || is_sole_voter))
+                    || planted::is(Bug::CutAtFirstBadSum)
+                {
+                    let slots = self.scan.last_index.0 - index.prev().0;
+                    verdict.truncation =
+                        Some(Truncation { after: index.prev(), slots, had_intact_frame: has_own_frame });
                     return Ok(());
                 }
-                if single && !covered {
-                    let place = word.map_or(Place { file: 0, slot: 0, page: 0 }, |word| word.place);
-                    let (file, offset) = (File::Segment(place.file), place.body_offset());
-                    return Err(OpenError::Lost { index, file, offset });
+                if is_sole_voter && !is_covered {
+                    let location =
+                        record.map_or(BatchLocation { file: 0, slot: 0, page: 0 }, |record| record.location);
+                    let (file, offset) = (File::Segment(location.file), location.body_offset());
+                    return Err(OpenError::BatchLost { index, file, offset });
                 }
-                let head = word.map(|word| word.head);
-                chain = head.map(|head| head.chain);
+                let header = record.map(|record| record.header);
+                chain = header.map(|header| header.chain);
                 let state = SlotState::Unknown { torn };
-                out.held.push(held(index, head, state, word.map(|word| word.place)));
+                verdict.entries.push(log_entry(index, header, state, record.map(|record| record.location)));
             }
             index = index.next();
         }
     }
 
-    /// Whether this node is the only voter, as far as it knows: its log has no later configuration.
-    fn is_alone(&self) -> bool {
-        let since = self.sup.marks.config_at;
-        let later = |word: &Word| word.head.flags & flag::CONFIG != 0 && word.head.index > since;
-        was_alone(self.sup) && !self.seen.words.values().any(later)
+    /// Whether the superblock lists this node as the only voter, and the log has no later configuration.
+    fn is_sole_voter(&self) -> bool {
+        let config_index = self.superblock.hard_state.config_index;
+        let is_later_config = |record: &BatchRecord| {
+            record.header.flags & flag::CONFIG != 0 && record.header.index > config_index
+        };
+        was_sole_voter(self.superblock) && !self.scan.records.values().any(is_later_config)
     }
 
-    fn has_own(&self, word: &Word) -> bool {
-        self.seen.own.get(&word.head.index).is_some_and(|(_, chain)| *chain == word.head.chain)
+    fn has_own_frame(&self, record: &BatchRecord) -> bool {
+        self.scan.own_frames.get(&record.header.index).is_some_and(|(_, chain)| *chain == record.header.chain)
     }
 
-    fn follows(&self, head: &BatchHead, chain: Option<Chain>, index: Index) -> bool {
-        head.index == index
-            && (chain.is_none_or(|chain| chain == head.prev) || planted::is(Bug::SkipChainCheck))
+    fn continues_chain(&self, header: &BatchHeader, chain: Option<Chain>, index: Index) -> bool {
+        header.index == index
+            && (chain.is_none_or(|chain| chain == header.prev) || planted::is(Bug::SkipChainCheck))
     }
 
-    /// Whether the body is where the frames say, and is the batch that they name. Bodies of configurations are always read:
-    /// the start needs them, and nothing else would detect the damage.
-    fn is_whole(&mut self, word: &Word) -> bool {
-        let known = word.head.index <= self.trusted && self.has_own(word);
-        if known && word.head.flags & flag::CONFIG == 0 {
+    /// Whether the body on disk matches `record`. Configuration batches are always read, because startup needs them and nothing
+    /// else would detect the damage.
+    fn is_body_intact(&mut self, record: &BatchRecord) -> bool {
+        let is_trusted = record.header.index <= self.trusted_index && self.has_own_frame(record);
+        if is_trusted && record.header.flags & flag::CONFIG == 0 {
             return true;
         }
-        let there = self.body(word.head.index, word.place);
-        there.is_some_and(|head| head == word.head || planted::is(Bug::SkipPositionCheck))
+        let disk_header = self.verify_body(record.header.index, record.location);
+        disk_header.is_some_and(|header| header == record.header || planted::is(Bug::SkipPositionCheck))
     }
 
-    /// The intact batch of this cluster at a place, if `index` belongs there in the current use of the file.
-    fn body(&mut self, index: Index, place: Place) -> Option<BatchHead> {
-        let (file, end) = (File::Segment(place.file), self.params.segment_pages());
-        let seen = self.seen.files.iter().find(|seen| seen.file == place.file)?;
-        let in_step = seen.sequence == 0 || seen.first.0 + u64::from(place.slot - STATE_SLOTS) == index.0;
-        if !in_step || !place.is_within(self.params) {
+    /// Returns the header of the intact batch at `location`, if the batch belongs to this cluster and the slot belongs to
+    /// `index`.
+    fn verify_body(&mut self, index: Index, location: BatchLocation) -> Option<BatchHeader> {
+        let (file, end) = (File::Segment(location.file), self.params.segment_pages());
+        let file_scan = self.scan.files.iter().find(|file_scan| file_scan.file == location.file)?;
+        let slot_matches = file_scan.sequence == 0
+            || file_scan.first_index.0 + u64::from(location.slot - STATE_SLOTS) == index.0;
+        if !slot_matches || !location.is_within(self.params) {
             return None;
         }
-        let head = BatchHead::decode(self.media.pages(file, end, place.page, 1)).ok()?;
-        let bytes = self.media.pages(file, end, place.page, pages(head.length));
-        let batch = bytes.get(..head.length as usize)?;
-        (head.cluster == self.sup.cluster).then(|| Batch::check(batch).ok())?
+        let header = BatchHeader::decode(self.disk.read_pages(file, end, location.page, 1)).ok()?;
+        let bytes = self.disk.read_pages(file, end, location.page, page_count(header.length));
+        let batch = bytes.get(..header.length as usize)?;
+        (header.cluster == self.superblock.cluster).then(|| Batch::verify(batch).ok())?
     }
 
-    /// Looks for a batch whose frame is lost, together with all later frames that would name it: after its predecessor, and at
-    /// the start of a segment that begins with this index.
-    fn unannounced(&mut self, index: Index, chain: Option<Chain>, out: &Verdict) -> Option<Word> {
-        let next = self.seen.words.get(&index.next()).map(|word| word.head.prev);
-        self.places(index, out).into_iter().find_map(|place| {
-            let head = self.body(index, place)?;
-            let fits = self.follows(&head, chain, index)
-                && (next.is_none_or(|next| next == head.chain) || planted::is(Bug::SkipChainCheck))
-                && (!self.seen.dead.contains(&head.chain) || planted::is(Bug::SkipChainCheck));
-            fits.then_some(Word { head, place, rank: (0, Index(0)) })
+    /// Looks for a batch that no surviving frame records. It can be after its predecessor, or at the start of a segment that
+    /// begins with `index`.
+    fn find_unframed_batch(
+        &mut self,
+        index: Index,
+        chain: Option<Chain>,
+        verdict: &Verdict,
+    ) -> Option<BatchRecord> {
+        let expected_chain = self.scan.records.get(&index.next()).map(|record| record.header.prev);
+        self.candidate_locations(index, verdict).into_iter().find_map(|location| {
+            let header = self.verify_body(index, location)?;
+            let is_match = self.continues_chain(&header, chain, index)
+                && (expected_chain.is_none_or(|expected_chain| expected_chain == header.chain)
+                    || planted::is(Bug::SkipChainCheck))
+                && (!self.scan.truncated_chains.contains(&header.chain) || planted::is(Bug::SkipChainCheck));
+            is_match.then_some(BatchRecord { header, location, rank: (0, Index(0)) })
         })
     }
 
-    /// The possible places of the batch after the last held one.
-    fn places(&self, index: Index, out: &Verdict) -> Vec<Place> {
-        let mut places = Vec::new();
-        let before = out.held.last().and_then(|held| Some((held.place?, held.slot.head?)));
-        if let Some((place, head)) = before {
-            places.push(Place { slot: place.slot + 1, page: place.page + pages(head.length), ..place });
+    /// The possible locations of the batch that follows the last recovered one.
+    fn candidate_locations(&self, index: Index, verdict: &Verdict) -> Vec<BatchLocation> {
+        let mut locations = Vec::new();
+        let previous = verdict.entries.last().and_then(|entry| Some((entry.location?, entry.slot.header?)));
+        if let Some((location, header)) = previous {
+            locations.push(BatchLocation {
+                slot: location.slot + 1,
+                page: location.page + page_count(header.length),
+                ..location
+            });
         }
-        let begins = |file: &&FileSeen| file.sequence > 0 && file.first == index;
-        for file in self.seen.files.iter().filter(begins) {
-            places.push(Place { file: file.file, slot: STATE_SLOTS, page: self.params.header_slots });
+        let starts_at_index = |file: &&FileScan| file.sequence > 0 && file.first_index == index;
+        for file in self.scan.files.iter().filter(starts_at_index) {
+            locations.push(BatchLocation {
+                file: file.file,
+                slot: STATE_SLOTS,
+                page: self.params.header_slots,
+            });
         }
-        places
+        locations
     }
 
-    /// Batches that were cut earlier and whose bodies are still there after the end of the log.
-    fn ghosts(&mut self, out: &Verdict) -> Vec<Place> {
-        let last = out.held.last().map_or(out.start.index, |held| held.slot.index);
-        let chain = out.held.last().map_or(Some(out.start.chain), |held| Some(held.slot.head?.chain));
-        let mut places = self.places(last.next(), out);
-        places.retain(|&place| {
-            self.body(last.next(), place).is_some_and(|head| self.follows(&head, chain, last.next()))
+    /// Finds the leftover bodies of truncated batches just after the end of the log.
+    fn find_stale_bodies(&mut self, verdict: &Verdict) -> Vec<BatchLocation> {
+        let last = verdict.entries.last().map_or(verdict.start.index, |entry| entry.slot.index);
+        let chain =
+            verdict.entries.last().map_or(Some(verdict.start.chain), |entry| Some(entry.slot.header?.chain));
+        let mut locations = self.candidate_locations(last.next(), verdict);
+        locations.retain(|&location| {
+            self.verify_body(last.next(), location)
+                .is_some_and(|header| self.continues_chain(&header, chain, last.next()))
         });
-        places
+        locations
     }
 }
 
-fn held(index: Index, head: Option<BatchHead>, state: SlotState, place: Option<Place>) -> Held {
-    Held { slot: Slot { index, head, state }, place }
+fn log_entry(
+    index: Index,
+    header: Option<BatchHeader>,
+    state: SlotState,
+    location: Option<BatchLocation>,
+) -> LogEntry {
+    LogEntry { slot: Slot { index, header, state }, location }
 }
 
-/// Builds the table: segments in use, in order; the other files are free.
-fn table(sup: Super, params: &Params, seen: &Testimony, verdict: &mut Verdict, files: &[u32]) -> Log {
-    let used: BTreeSet<u32> = verdict.held.iter().filter_map(|held| Some(held.place?.file)).collect();
-    let mut next_sequence = seen.max_sequence + 1;
+/// Builds the in-memory log from the classified slots. Files without a recovered batch become free.
+fn build_log(
+    superblock: Superblock,
+    params: &Params,
+    scan: &LogScan,
+    verdict: &mut Verdict,
+    files: &[u32],
+) -> Log {
+    let used_files: BTreeSet<u32> =
+        verdict.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
+    let mut next_sequence = scan.max_sequence + 1;
     let mut segments: Vec<Segment> = Vec::new();
-    for &file in &used {
-        let known = seen.files.iter().find(|seen| seen.file == file).filter(|seen| seen.sequence > 0);
+    for &file in &used_files {
+        let file_scan = scan.files.iter().find(|scan| scan.file == file).filter(|scan| scan.sequence > 0);
         // Slots follow the index, so any batch of the file determines its first index.
-        let any = verdict.held.iter().find(|held| held.place.is_some_and(|place| place.file == file));
-        let (index, slot) = any
-            .and_then(|held| Some((held.slot.index, held.place?.slot)))
+        let any_entry =
+            verdict.entries.iter().find(|entry| entry.location.is_some_and(|location| location.file == file));
+        let (index, slot) = any_entry
+            .and_then(|entry| Some((entry.slot.index, entry.location?.slot)))
             .expect("the segment holds a batch");
         let first = Index(index.0 + u64::from(STATE_SLOTS) - u64::from(slot));
-        let sequence = match known {
-            Some(seen) if seen.first == first => seen.sequence,
-            // All frames of this use are lost: a new number distinguishes the healed frames from old ones in the file.
+        let sequence = match file_scan {
+            Some(scan) if scan.first_index == first => scan.sequence,
+            // All frames of this segment are lost. A new sequence number distinguishes the repaired frames from older ones in the
+            // file.
             _ => {
                 next_sequence += 1;
                 next_sequence - 1
             }
         };
-        let state_slot = known.map_or(0, |seen| 1 - seen.state_newest);
-        segments.push(Segment { file, sequence, first, state_slot });
+        let state_slot = file_scan.map_or(0, |scan| 1 - scan.newest_state_slot);
+        segments.push(Segment { file, sequence, first_index: first, state_slot });
     }
-    segments.sort_by_key(|segment| segment.first);
-    let behind = sup.marks.base.index.next();
-    let above = segments.len() - segments.iter().skip(1).filter(|segment| segment.first <= behind).count();
+    segments.sort_by_key(|segment| segment.first_index);
+    let after_base = superblock.hard_state.base.index.next();
+    let live_segments =
+        segments.len() - segments.iter().skip(1).filter(|segment| segment.first_index <= after_base).count();
     let mut log = Log {
         params: *params,
         start: verdict.start,
-        held: std::mem::take(&mut verdict.held).into(),
+        entries: std::mem::take(&mut verdict.entries).into(),
         segments: segments.into(),
-        free: files.iter().copied().filter(|file| !used.contains(file)).collect(),
-        files: sup.files,
+        free_files: files.iter().copied().filter(|file| !used_files.contains(file)).collect(),
+        file_count: superblock.file_count,
         next_sequence,
-        first_sequence: next_sequence - above as u64,
-        recent: Default::default(),
+        first_sequence: next_sequence - live_segments as u64,
+        recent_headers: Default::default(),
         durable: Index(0),
-        floor: seen.watermark,
-        commit: seen.commit,
-        sup,
+        recovered_watermark: scan.watermark,
+        commit: scan.commit,
+        superblock,
     };
-    log.durable = log.first_unknown().map_or(log.last(), Index::prev);
-    log.floor = log.floor.min(log.last());
-    log.recall();
+    log.durable = log.first_unknown().map_or(log.last_index(), Index::prev);
+    log.recovered_watermark = log.recovered_watermark.min(log.last_index());
+    log.refresh_recent_headers();
     log
 }
 
@@ -486,22 +578,27 @@ impl Log {
         self.slots().find(|slot| !slot.is_present()).map(|slot| slot.index)
     }
 
-    /// Reads batches from `from` on, about `bytes`, before the event loop runs: `apply` replays them. Stops before the first
-    /// batch that is not present.
-    pub fn read(&self, media: &mut impl Media, from: Index, bytes: usize) -> Result<Vec<Batch>, DiskFault> {
+    /// Reads about `max_bytes` of batches from `from` on, for replay before the event loop runs. Stops at the first slot that is
+    /// not present.
+    pub fn read(
+        &self,
+        disk: &mut impl BlockingDisk,
+        from: Index,
+        max_bytes: usize,
+    ) -> Result<Vec<Batch>, DiskFault> {
         let mut batches: Vec<Batch> = Vec::new();
         let (mut index, mut total) = (from, 0);
-        while total < bytes {
-            let Some(held) = self.held(index).filter(|held| held.slot.is_present()) else { break };
-            let (Some(head), Some(place)) = (held.slot.head, held.place) else { break };
-            let file = File::Segment(place.file);
-            let mut block = BlockMut::zeroed(pages(head.length) as usize * PAGE);
-            media.read(file, place.body_offset(), block.bytes_mut())?;
-            let batch = Batch::open(Block::copy_of(&block.bytes()[..head.length as usize]));
-            let batch = batch.ok().filter(|batch| *batch.head() == head).ok_or_else(|| DiskFault {
+        while total < max_bytes {
+            let Some(entry) = self.entry(index).filter(|entry| entry.slot.is_present()) else { break };
+            let (Some(header), Some(location)) = (entry.slot.header, entry.location) else { break };
+            let file = File::Segment(location.file);
+            let mut block = BlockMut::zeroed(page_count(header.length) as usize * PAGE);
+            disk.read(file, location.body_offset(), block.bytes_mut())?;
+            let batch = Batch::from_block(Block::from_slice(&block.bytes()[..header.length as usize]));
+            let batch = batch.ok().filter(|batch| *batch.header() == header).ok_or_else(|| DiskFault {
                 operation: "read",
                 file,
-                offset: place.body_offset(),
+                offset: location.body_offset(),
                 reason: format!("batch {index} was intact a moment ago and now fails its checksum"),
             })?;
             total += batch.block().len();

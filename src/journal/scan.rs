@@ -1,331 +1,354 @@
-//! Reads the log from a disk in large pieces, and collects the contents of all frames. Decides nothing yet.
+//! Scans the header zones on disk and collects the contents of all frames. `recover` interprets the result.
 
 use std::collections::{BTreeMap, HashSet};
 
 use quorate_base::planted::{self, Bug};
-use quorate_base::ports::{File, Media};
+use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Build, Chain, Index, PAGE};
 
-use crate::frame::{self, BadFrame, Frame, HEADS_MAX, Kind};
-use crate::layout::{Params, Place, STATE_SLOTS};
-use crate::superblock::Super;
-use crate::{BatchHead, OpenError};
+use crate::frame::{self, Frame, FrameError, HEADERS_MAX, Kind};
+use crate::layout::{BatchLocation, Params, STATE_SLOTS};
+use crate::superblock::Superblock;
+use crate::{BatchHeader, OpenError};
 
 /// Read-ahead for sequential access.
-const AHEAD: usize = 1 << 20;
+const READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// A run of empty slots counts as the end of the frames if it is this many in-flight windows long. Power loss cannot leave such a
 /// gap.
-const GAP: u32 = 4;
+const GAP_WINDOWS: u32 = 4;
 
 /// Reads a file's pages through a buffer, so that a log of small batches is not read page by page.
-pub(crate) struct Window<'a, M> {
-    media: &'a mut M,
+pub(crate) struct BufferedReader<'a, M> {
+    disk: &'a mut M,
     file: File,
-    pages: u32,
+    file_pages: u32,
     start: u32,
-    held: u32,
+    buffered_pages: u32,
     buffer: BlockMut,
     /// Pages that could not be read; they are returned as zeros, and so count as damaged.
-    pub unreadable: u64,
+    pub unreadable_pages: u64,
 }
 
-impl<'a, M: Media> Window<'a, M> {
-    pub fn new(media: &'a mut M) -> Window<'a, M> {
-        Window {
-            media,
-            file: File::Super,
-            pages: 0,
+impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
+    pub fn new(disk: &'a mut M) -> BufferedReader<'a, M> {
+        BufferedReader {
+            disk,
+            file: File::Superblock,
+            file_pages: 0,
             start: 0,
-            held: 0,
+            buffered_pages: 0,
             buffer: BlockMut::zeroed(0),
-            unreadable: 0,
+            unreadable_pages: 0,
         }
     }
 
     /// Returns `count` pages from `page` on, or fewer at the end of the file.
-    pub fn pages(&mut self, file: File, end: u32, page: u32, count: u32) -> &[u8] {
+    pub fn read_pages(&mut self, file: File, end: u32, page: u32, count: u32) -> &[u8] {
         let count = count.min(end.saturating_sub(page));
-        let inside = file == self.file && page >= self.start && page + count <= self.start + self.held;
-        if !inside {
-            // When reading backwards, the pages before this one are needed next, and the end of the batch that starts there.
-            let back = file == self.file && page < self.start;
-            let start = if back { page.saturating_sub((AHEAD / PAGE / 2) as u32) } else { page };
-            let count = (page - start + count).max((AHEAD / PAGE) as u32);
+        let is_buffered =
+            file == self.file && page >= self.start && page + count <= self.start + self.buffered_pages;
+        if !is_buffered {
+            // A backward scan needs both the preceding pages and the rest of this batch, so centre the buffer on `page`.
+            let is_backward = file == self.file && page < self.start;
+            let start =
+                if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
+            let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
             self.fill(file, end, start, count.min(end.saturating_sub(start)));
         }
-        let from = (page - self.start) as usize * PAGE;
-        &self.buffer.bytes()[from..from + count as usize * PAGE]
+        let offset = (page - self.start) as usize * PAGE;
+        &self.buffer.bytes()[offset..offset + count as usize * PAGE]
     }
 
     fn fill(&mut self, file: File, end: u32, page: u32, count: u32) {
-        (self.file, self.pages, self.start, self.held) = (file, end, page, count);
+        (self.file, self.file_pages, self.start, self.buffered_pages) = (file, end, page, count);
         let bytes = count as usize * PAGE;
         if self.buffer.len() < bytes {
             self.buffer = BlockMut::zeroed(bytes);
         }
-        let into = &mut self.buffer.bytes_mut()[..bytes];
-        if self.media.read(file, u64::from(page) * PAGE as u64, into).is_ok() {
+        let buf = &mut self.buffer.bytes_mut()[..bytes];
+        if self.disk.read(file, u64::from(page) * PAGE as u64, buf).is_ok() {
             return;
         }
-        // Read page by page, so that a bad sector does not spoil its neighbours.
-        for nth in 0..count as usize {
-            let into = &mut self.buffer.bytes_mut()[nth * PAGE..(nth + 1) * PAGE];
-            if self.media.read(file, (page as u64 + nth as u64) * PAGE as u64, into).is_err() {
-                into.fill(0);
-                self.unreadable += 1;
+        // Retry page by page, so that one bad sector does not fail the whole range.
+        for i in 0..count as usize {
+            let buf = &mut self.buffer.bytes_mut()[i * PAGE..(i + 1) * PAGE];
+            if self.disk.read(file, (page as u64 + i as u64) * PAGE as u64, buf).is_err() {
+                buf.fill(0);
+                self.unreadable_pages += 1;
             }
         }
     }
 }
 
-/// The latest frame's record of an index.
+/// The header and location of a batch, according to the latest frame that records its index.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Word {
-    pub head: BatchHead,
-    pub place: Place,
-    /// Era and index of that frame: a higher rank overrides a lower one.
+pub(crate) struct BatchRecord {
+    pub header: BatchHeader,
+    pub location: BatchLocation,
+    /// The era and index of that frame. A higher rank overrides a lower one.
     pub rank: (u64, Index),
 }
 
 /// The state of a segment file according to its frames.
 #[derive(Clone, Copy, Debug)]
-pub struct FileSeen {
+pub struct FileScan {
     pub file: u32,
-    /// Sequence number of its newest use; 0 if no frame is intact.
+    /// The newest segment sequence number in the file, or 0 if no frame is intact.
     pub sequence: u64,
-    pub first: Index,
+    pub first_index: Index,
     pub frames: u32,
     pub bad_frames: u32,
     /// The state slot with the newest intact state frame.
-    pub state_newest: u32,
+    pub newest_state_slot: u32,
     pub state_watermark: Index,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Testimony {
-    pub files: Vec<FileSeen>,
+pub(crate) struct LogScan {
+    pub files: Vec<FileScan>,
     /// All known eras, ascending, with the index after which each began.
     pub eras: BTreeMap<u64, Index>,
-    pub words: BTreeMap<Index, Word>,
+    pub records: BTreeMap<Index, BatchRecord>,
     /// Indices whose own frame is intact in its slot, with the frame's era and the batch's chain.
-    pub own: BTreeMap<Index, (u64, Chain)>,
-    /// Chains of batches that were cut.
-    pub dead: HashSet<Chain>,
+    pub own_frames: BTreeMap<Index, (u64, Chain)>,
+    /// The chain hashes of truncated batches.
+    pub truncated_chains: HashSet<Chain>,
     /// Every batch up to here has been durable, even if it is damaged now.
     pub watermark: Index,
     /// Every batch up to here was known to be committed.
     pub commit: Index,
-    pub last: Index,
+    pub last_index: Index,
     pub max_sequence: u64,
     pub frames: u64,
     pub bad_frames: u64,
-    pub unreadable: u64,
+    pub unreadable_pages: u64,
 }
 
-impl Testimony {
-    /// Frames of `era` count only up to here: a later era began after this index.
-    pub fn limit(&self, era: u64) -> Index {
-        self.eras.range(era + 1..).map(|(_, &after)| after).min().unwrap_or(Index(u64::MAX))
+impl LogScan {
+    /// The highest index for which frames of `era` are still valid, which is the lowest start of any later era.
+    pub fn era_end(&self, era: u64) -> Index {
+        self.eras.range(era + 1..).map(|(_, &era_start)| era_start).min().unwrap_or(Index(u64::MAX))
     }
 }
 
-/// Reads the header zones of all segment files: completely, or each up to the end of its frames.
+/// Reads the header zones of all segment files. Without `full_scan`, each zone is read only up to the end of its frames.
 ///
-/// Frames are written in the order of their slots. After a long run of slots without a frame of the segment's current use
-/// there are no more frames, unless the disk lost more adjacent writes than were ever in flight. Two checks detect that case,
-/// too: the next segment's first frames repeat the heads before them, and if one of these heads is in the part that was
-/// skipped, the whole zone is read. The newest segment has no successor, so it is always read completely.
-pub(crate) fn testimony(
-    media: &mut impl Media,
-    sup: &Super,
+/// Frames are written in slot order, so a long run of slots without a current frame marks the end, unless the disk lost more
+/// adjacent writes than were ever in flight. Two rules cover that case. If the first frames of another segment refer to a skipped
+/// slot, the whole zone is read. The newest segment has no successor, so it is always read completely.
+pub(crate) fn scan_log(
+    disk: &mut impl BlockingDisk,
+    superblock: &Superblock,
     params: &Params,
     files: &[u32],
-    whole: bool,
-) -> Result<Testimony, OpenError> {
-    let mut all = Testimony { eras: sup.older.iter().copied().collect(), ..Testimony::default() };
-    all.eras.insert(sup.era, sup.after);
-    let mut window = Window::new(media);
-    let hasty = planted::is(Bug::EndAtFirstGap);
-    let gap = match whole {
+    full_scan: bool,
+) -> Result<LogScan, OpenError> {
+    let mut log_scan =
+        LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
+    log_scan.eras.insert(superblock.era, superblock.era_start);
+    let mut reader = BufferedReader::new(disk);
+    let stop_at_first_gap = planted::is(Bug::EndAtFirstGap);
+    let max_gap = match full_scan {
         true => u32::MAX,
-        false if hasty => 1,
-        false => GAP * params.window_batches,
+        false if stop_at_first_gap => 1,
+        false => GAP_WINDOWS * params.window_batches,
     };
-    // Collect the segments' uses and the eras first: they determine which frames still count.
-    let read = files.iter().map(|&file| read_frames(&mut window, sup, params, file, gap));
-    let mut zones = read.collect::<Result<Vec<Zone>, _>>()?;
-    let newest = zones.iter().map(|zone| zone.seen.sequence).max().unwrap_or_default();
-    for nth in 0..zones.len() {
-        let zone = &zones[nth];
-        let ended = zone.end == params.header_slots || hasty;
-        if !ended && (zone.seen.sequence == newest || zones.iter().any(|other| other.tells_more_of(zone))) {
-            zones[nth] = read_frames(&mut window, sup, params, files[nth], u32::MAX)?;
+    // Collect all sequence numbers and eras first, because they determine which frames are still valid.
+    let results = files.iter().map(|&file| read_frames(&mut reader, superblock, params, file, max_gap));
+    let mut zones = results.collect::<Result<Vec<HeaderZone>, _>>()?;
+    let max_sequence = zones.iter().map(|zone| zone.scan.sequence).max().unwrap_or_default();
+    for i in 0..zones.len() {
+        let zone = &zones[i];
+        let is_complete = zone.end == params.header_slots || stop_at_first_gap;
+        if !is_complete
+            && (zone.scan.sequence == max_sequence
+                || zones.iter().any(|other| other.references_unread_slot_of(zone)))
+        {
+            zones[i] = read_frames(&mut reader, superblock, params, files[i], u32::MAX)?;
         }
     }
     let mut frames = Vec::new();
-    for Zone { seen, frames: of_file, .. } in zones {
-        all.frames += u64::from(seen.frames);
-        all.bad_frames += u64::from(seen.bad_frames);
-        all.max_sequence = all.max_sequence.max(seen.sequence);
-        all.files.push(seen);
-        frames.extend(of_file);
+    for HeaderZone { scan, frames: file_frames, .. } in zones {
+        log_scan.frames += u64::from(scan.frames);
+        log_scan.bad_frames += u64::from(scan.bad_frames);
+        log_scan.max_sequence = log_scan.max_sequence.max(scan.sequence);
+        log_scan.files.push(scan);
+        frames.extend(file_frames);
     }
     for (frame, _) in &frames {
-        all.eras.insert(frame.era, frame.after);
+        log_scan.eras.insert(frame.era, frame.era_start);
     }
-    all.watermark = sup.watermark.max(sup.marks.commit).max(sup.marks.base.index);
-    all.commit = sup.marks.commit;
-    for (frame, heads) in &frames {
-        take_word(&mut all, params, frame, heads);
+    log_scan.watermark =
+        superblock.watermark.max(superblock.hard_state.commit).max(superblock.hard_state.base.index);
+    log_scan.commit = superblock.hard_state.commit;
+    for (frame, headers) in &frames {
+        record_frame(&mut log_scan, params, frame, headers);
     }
-    all.last = all.last.max(all.watermark);
-    all.unreadable = window.unreadable;
-    Ok(all)
+    log_scan.last_index = log_scan.last_index.max(log_scan.watermark);
+    log_scan.unreadable_pages = reader.unreadable_pages;
+    Ok(log_scan)
 }
 
-type Heads = Vec<(BatchHead, Place)>;
+type Headers = Vec<(BatchHeader, BatchLocation)>;
 
-/// The frames of a segment's current use.
-struct Zone {
-    seen: FileSeen,
-    frames: Vec<(Frame, Heads)>,
+/// The frames of a segment file that have its newest sequence number.
+struct HeaderZone {
+    scan: FileScan,
+    frames: Vec<(Frame, Headers)>,
     /// The first slot that was not read.
     end: u32,
 }
 
-impl Zone {
-    /// Whether the first frames of this segment, which repeat the heads before them, name a batch of the other segment's
-    /// current use in a slot that was not read.
-    fn tells_more_of(&self, other: &Zone) -> bool {
-        let heads = self.frames.iter().take(HEADS_MAX).flat_map(|(_, heads)| heads);
-        let (file, first) = (other.seen.file, other.seen.first.0);
-        heads.into_iter().any(|(head, place)| {
-            place.file == file
-                && place.slot >= other.end
-                && head.index.0 + u64::from(STATE_SLOTS) == first + u64::from(place.slot)
+impl HeaderZone {
+    /// Whether the first frames of this segment record a current batch of `other` in a slot that was not read.
+    fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
+        let headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
+        let (file, first_index) = (other.scan.file, other.scan.first_index.0);
+        headers.into_iter().any(|(header, location)| {
+            location.file == file
+                && location.slot >= other.end
+                && header.index.0 + u64::from(STATE_SLOTS) == first_index + u64::from(location.slot)
         })
     }
 }
 
-/// Reads the slots of a file, up to a gap of `gap` slots without a frame of its newest use. If anything is damaged, reads all
-/// slots.
-fn read_frames<M: Media>(
-    window: &mut Window<M>,
-    sup: &Super,
+/// Reads a file's header zone, stopping after `max_gap` slots without a current frame. Reads all slots if it finds any damage.
+fn read_frames<M: BlockingDisk>(
+    reader: &mut BufferedReader<M>,
+    superblock: &Superblock,
     params: &Params,
     file: u32,
-    gap: u32,
-) -> Result<Zone, OpenError> {
-    let name = File::Segment(file);
-    let mut seen = FileSeen {
+    max_gap: u32,
+) -> Result<HeaderZone, OpenError> {
+    let segment = File::Segment(file);
+    let mut scan = FileScan {
         file,
         sequence: 0,
-        first: Index(0),
+        first_index: Index(0),
         frames: 0,
         bad_frames: 0,
-        state_newest: 1,
+        newest_state_slot: 1,
         state_watermark: Index(0),
     };
-    let mut frames: Vec<(Frame, Heads)> = Vec::new();
-    let unreadable = window.unreadable;
-    // After the last slot with a frame of the newest use.
-    let mut behind = 0;
+    let mut frames: Vec<(Frame, Headers)> = Vec::new();
+    let unreadable_pages = reader.unreadable_pages;
+    // The slot after the last current frame.
+    let mut gap_start = 0;
     for slot in 0..params.header_slots {
-        if slot - behind >= gap && seen.bad_frames == 0 && window.unreadable == unreadable {
-            return Ok(Zone { seen, frames, end: slot });
+        if slot - gap_start >= max_gap && scan.bad_frames == 0 && reader.unreadable_pages == unreadable_pages
+        {
+            return Ok(HeaderZone { scan, frames, end: slot });
         }
-        let page = window.pages(name, params.segment_pages(), slot, 1);
+        let page = reader.read_pages(segment, params.segment_pages(), slot, 1);
         let offset = u64::from(slot) * PAGE as u64;
         let frame = match Frame::decode(page) {
             Ok(frame) => frame,
-            Err(BadFrame::Blank) => continue,
-            Err(BadFrame::Damaged) => {
-                seen.bad_frames += 1;
+            Err(FrameError::Blank) => continue,
+            Err(FrameError::Damaged) => {
+                scan.bad_frames += 1;
                 continue;
             }
-            Err(BadFrame::Version(found)) => {
-                let (known, wrote, here) = (frame::VERSION, sup.build, Build::this());
-                return Err(OpenError::Format { file: name, offset, found, known, wrote, here });
+            Err(FrameError::Version(found)) => {
+                let (supported, written_by, current_build) =
+                    (frame::VERSION, superblock.build, Build::current());
+                return Err(OpenError::UnsupportedFormat {
+                    file: segment,
+                    offset,
+                    found,
+                    supported,
+                    written_by,
+                    current_build,
+                });
             }
         };
-        if frame.cluster != sup.cluster {
-            let (found, expected) = (frame.cluster, sup.cluster);
-            return Err(OpenError::OtherCluster { file: name, offset, found, expected });
+        if frame.cluster != superblock.cluster {
+            let (found, expected) = (frame.cluster, superblock.cluster);
+            return Err(OpenError::WrongCluster { file: segment, offset, found, expected });
         }
-        if frame.node != sup.node {
-            return Err(OpenError::OtherNode { file: name, offset, found: frame.node, expected: sup.node });
+        if frame.node != superblock.node {
+            return Err(OpenError::WrongNode {
+                file: segment,
+                offset,
+                found: frame.node,
+                expected: superblock.node,
+            });
         }
-        if frame.era > sup.era || frame.generation > sup.generation {
-            return Err(OpenError::RolledBack { file: name, offset });
+        if frame.era > superblock.era || frame.generation > superblock.generation {
+            return Err(OpenError::RolledBack { file: segment, offset });
         }
         if (frame.file, frame.slot) != (file, slot) {
-            seen.bad_frames += 1; // A misdirected write, or a copied piece of the file.
+            scan.bad_frames += 1; // A misdirected write, or a copied piece of the file.
             continue;
         }
-        if frame.sequence > seen.sequence {
-            // A newer use of this file: the frames so far belong to an older one.
+        if frame.sequence > scan.sequence {
+            // The file was reused, so the frames collected so far are stale.
             frames.clear();
-            seen =
-                FileSeen { sequence: frame.sequence, first: frame.first, frames: 0, state_newest: 1, ..seen };
-            seen.state_watermark = Index(0);
+            scan = FileScan {
+                sequence: frame.sequence,
+                first_index: frame.first_index,
+                frames: 0,
+                newest_state_slot: 1,
+                ..scan
+            };
+            scan.state_watermark = Index(0);
         }
-        if frame.sequence < seen.sequence {
+        if frame.sequence < scan.sequence {
             continue;
         }
-        seen.frames += 1;
-        behind = slot + 1;
-        if slot < STATE_SLOTS && (frame.era, frame.index) >= newest_state(&frames) {
-            seen.state_newest = slot;
-            seen.state_watermark = frame.watermark;
+        scan.frames += 1;
+        gap_start = slot + 1;
+        if slot < STATE_SLOTS && (frame.era, frame.index) >= newest_state_rank(&frames) {
+            scan.newest_state_slot = slot;
+            scan.state_watermark = frame.watermark;
         }
-        let heads = frame.heads(page).collect();
-        frames.push((frame, heads));
+        let headers = frame.headers(page).collect();
+        frames.push((frame, headers));
     }
-    Ok(Zone { seen, frames, end: params.header_slots })
+    Ok(HeaderZone { scan, frames, end: params.header_slots })
 }
 
-fn newest_state(frames: &[(Frame, Heads)]) -> (u64, Index) {
+fn newest_state_rank(frames: &[(Frame, Headers)]) -> (u64, Index) {
     let states = frames.iter().filter(|(frame, _)| frame.kind == Kind::State);
     states.map(|(frame, _)| (frame.era, frame.index)).max().unwrap_or_default()
 }
 
-fn take_word(all: &mut Testimony, params: &Params, frame: &Frame, heads: &Heads) {
-    let limit = all.limit(frame.era);
-    all.watermark = all.watermark.max(frame.watermark.min(limit));
-    all.commit = all.commit.max(frame.commit.min(limit));
-    let own = frame.kind == Kind::Batch;
-    if own && frame.index <= limit {
-        all.last = all.last.max(frame.index);
-        if let Some((head, _)) = heads.first() {
-            let own = all.own.entry(frame.index).or_insert((frame.era, head.chain));
-            if frame.era > own.0 {
-                *own = (frame.era, head.chain);
+fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers: &Headers) {
+    let era_end = log_scan.era_end(frame.era);
+    log_scan.watermark = log_scan.watermark.max(frame.watermark.min(era_end));
+    log_scan.commit = log_scan.commit.max(frame.commit.min(era_end));
+    let own_frame = frame.kind == Kind::Batch;
+    if own_frame && frame.index <= era_end {
+        log_scan.last_index = log_scan.last_index.max(frame.index);
+        if let Some((header, _)) = headers.first() {
+            let own_frame = log_scan.own_frames.entry(frame.index).or_insert((frame.era, header.chain));
+            if frame.era > own_frame.0 {
+                *own_frame = (frame.era, header.chain);
             }
         }
     }
-    for (head, place) in heads {
-        if !place.is_within(params) {
+    for (header, location) in headers {
+        if !location.is_within(params) {
             continue;
         }
-        if head.index > limit {
-            all.dead.insert(head.chain);
+        if header.index > era_end {
+            log_scan.truncated_chains.insert(header.chain);
             continue;
         }
         let rank = (frame.era, frame.index);
-        let word = Word { head: *head, place: *place, rank };
-        let known = all.words.entry(head.index).or_insert(word);
-        if rank > known.rank {
-            *known = word;
+        let record = BatchRecord { header: *header, location: *location, rank };
+        let existing = log_scan.records.entry(header.index).or_insert(record);
+        if rank > existing.rank {
+            *existing = record;
         }
     }
 }
 
-/// Whether any segment was ever written to: then its first frames are not blank.
-pub(crate) fn has_log(media: &mut impl Media, files: &[(File, u64)]) -> bool {
-    let mut window = Window::new(media);
+/// Whether any segment was ever written, judging by its first frames.
+pub(crate) fn has_log(disk: &mut impl BlockingDisk, files: &[(File, u64)]) -> bool {
+    let mut reader = BufferedReader::new(disk);
     files.iter().filter(|(file, _)| matches!(file, File::Segment(_))).any(|(file, bytes)| {
         let end = (bytes / PAGE as u64) as u32;
-        window.pages(*file, end, 0, STATE_SLOTS + 1).iter().any(|&byte| byte != 0)
+        reader.read_pages(*file, end, 0, STATE_SLOTS + 1).iter().any(|&byte| byte != 0)
     })
 }

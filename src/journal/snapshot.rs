@@ -1,4 +1,4 @@
-//! The end of a snapshot file: a seal and a trailer with the lengths and hashes of its contents.
+//! The footer of a snapshot file, which consists of a seal and a trailer with the lengths and hashes of the contents.
 //!
 //! ```text
 //! data (as given) | zeros to a page | seal bytes (as given) | zeros to a page | trailer, one page
@@ -6,17 +6,18 @@
 //! The trailer is written last, after everything before it has been read back and verified. So a file with an intact trailer
 //! was complete once; a file without one was never finished.
 
-use quorate_base::ports::{DiskFault, File, Media};
-use quorate_base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, sum};
+use quorate_base::ports::{BlockingDisk, DiskFault, File};
+use quorate_base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
 
-use crate::parcel::Base;
+use crate::message::Base;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
 /// Version 2 added the build that wrote the file.
 const VERSION: u16 = 2;
-/// At the same offset in every format, like the layout of `Build` itself.
-const BUILD: usize = 96;
+/// This offset is the same in every format version.
+const BUILD_OFFSET: usize = 96;
 
+/// The last page of a snapshot file.
 /// ```text
 ///  0 magic u32 | 4 crc u32 over the rest | 8 version u16, zero | 16 cluster u128 | 32 index u64
 /// 40 length u64 | 48 seal_length u64 | 56 zero | 64 data hash u128 | 80 seal hash u128 | 96 build, 24 bytes | 120 zero
@@ -28,23 +29,23 @@ pub struct Trailer {
     /// Bytes of data, from the file's start.
     pub length: u64,
     pub seal_length: u64,
-    pub data: u128,
-    pub seal: u128,
+    pub data_hash: u128,
+    pub seal_hash: u128,
     pub build: Build,
 }
 
 /// Why a snapshot file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadSnapshot {
+pub enum SnapshotFileError {
     #[error("{0} has no intact trailer: it was never finished, or its last page is damaged")]
     Unsealed(File),
-    #[error("{file} is damaged: {what}; another copy must come from a peer")]
-    Damaged { file: File, what: &'static str },
+    #[error("{file} is damaged: {reason}; another copy must come from a peer")]
+    Damaged { file: File, reason: &'static str },
     #[error(
-        "{file} has format {found}, written by {wrote}; this is {here}, which reads format {known}. It is left as it is: \
-         start {wrote} again, or a build that reads both"
+        "{file} has format {found}, written by {written_by}; this is {current_build}, which reads format {supported}. It is left as it is: \
+         start {written_by} again, or a build that reads both"
     )]
-    Version { file: File, found: u16, known: u16, wrote: Build, here: Build },
+    UnsupportedVersion { file: File, found: u16, supported: u16, written_by: Build, current_build: Build },
     #[error("{0}")]
     Disk(#[from] DiskFault),
 }
@@ -59,69 +60,70 @@ impl Trailer {
         out[32..40].copy_from_slice(&self.index.0.to_le_bytes());
         out[40..48].copy_from_slice(&self.length.to_le_bytes());
         out[48..56].copy_from_slice(&self.seal_length.to_le_bytes());
-        out[64..80].copy_from_slice(&self.data.to_le_bytes());
-        out[80..96].copy_from_slice(&self.seal.to_le_bytes());
-        out[BUILD..BUILD + Build::LENGTH].copy_from_slice(self.build.bytes());
-        let crc = sum::crc32c(&out[8..]);
+        out[64..80].copy_from_slice(&self.data_hash.to_le_bytes());
+        out[80..96].copy_from_slice(&self.seal_hash.to_le_bytes());
+        out[BUILD_OFFSET..BUILD_OFFSET + Build::LENGTH].copy_from_slice(self.build.bytes());
+        let crc = checksum::crc32c(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         block.freeze()
     }
 
-    /// `None`: not a trailer. `Err`: a trailer in a format that this build does not know, and the build that wrote it.
+    /// Returns `Ok(None)` if the page is not a valid trailer. For an unknown format, the error holds its version and the build
+    /// that wrote it.
     pub fn decode(page: &[u8]) -> Result<Option<Trailer>, (u16, Build)> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Ok(None) };
-        let u64_at = |at: usize| u64::from_le_bytes(page[at..at + 8].try_into().unwrap());
-        let u128_at = |at: usize| u128::from_le_bytes(page[at..at + 16].try_into().unwrap());
+        let u64_at = |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
+        let u128_at = |offset: usize| u128::from_le_bytes(page[offset..offset + 16].try_into().unwrap());
         let crc = u32::from_le_bytes(page[4..8].try_into().unwrap());
-        if page[..4] != MAGIC.to_le_bytes() || crc != sum::crc32c(&page[8..]) {
+        if page[..4] != MAGIC.to_le_bytes() || crc != checksum::crc32c(&page[8..]) {
             return Ok(None);
         }
         let version = u16::from_le_bytes([page[8], page[9]]);
         if version != VERSION {
-            return Err((version, Build::at(&page[BUILD..])));
+            return Err((version, Build::from_bytes(&page[BUILD_OFFSET..])));
         }
         Ok(Some(Trailer {
             cluster: ClusterId(u128_at(16)),
             index: Index(u64_at(32)),
             length: u64_at(40),
             seal_length: u64_at(48),
-            data: u128_at(64),
-            seal: u128_at(80),
-            build: Build::at(&page[BUILD..]),
+            data_hash: u128_at(64),
+            seal_hash: u128_at(80),
+            build: Build::from_bytes(&page[BUILD_OFFSET..]),
         }))
     }
 
     /// Offset of the seal bytes.
     pub fn seal_offset(&self) -> u64 {
-        whole(self.length)
+        round_up_to_page(self.length)
     }
 
     /// Offset of the trailer, which is the file's last page.
     pub fn offset(&self) -> u64 {
-        whole(self.length).saturating_add(whole(self.seal_length))
+        round_up_to_page(self.length).saturating_add(round_up_to_page(self.seal_length))
     }
 }
 
-/// The seal of a snapshot: the point from which the log continues after it.
+/// Encodes the seal of a snapshot, which records the log position that the snapshot covers.
 ///
 /// ```text
 /// 0 index u64 | 8 epoch u64 | 16 ticks u64 | 24 chain u128
 /// ```
-pub fn seal(base: &Base) -> Block {
-    let mut bytes = [0; SEAL];
+pub fn encode_seal(base: &Base) -> Block {
+    let mut bytes = [0; SEAL_BYTES];
     bytes[0..8].copy_from_slice(&base.index.0.to_le_bytes());
     bytes[8..16].copy_from_slice(&base.epoch.0.to_le_bytes());
     bytes[16..24].copy_from_slice(&base.ticks.0.to_le_bytes());
     bytes[24..40].copy_from_slice(&base.chain.0.to_le_bytes());
-    Block::copy_of(&bytes)
+    Block::from_slice(&bytes)
 }
 
-const SEAL: usize = 40;
+const SEAL_BYTES: usize = 40;
 
 /// Decodes a seal; `None` for seals of an earlier format, which do not contain the base.
-pub fn base_of(seal: &[u8]) -> Option<Base> {
-    let seal: &[u8; SEAL] = seal.try_into().ok()?;
-    let u64_at = |at: usize| u64::from_le_bytes(seal[at..at + 8].try_into().unwrap());
+pub fn decode_seal(seal: &[u8]) -> Option<Base> {
+    let seal: &[u8; SEAL_BYTES] = seal.try_into().ok()?;
+    let u64_at = |offset: usize| u64::from_le_bytes(seal[offset..offset + 8].try_into().unwrap());
     Some(Base {
         index: Index(u64_at(0)),
         epoch: Epoch(u64_at(8)),
@@ -130,132 +132,153 @@ pub fn base_of(seal: &[u8]) -> Option<Base> {
     })
 }
 
-/// Rounds up to whole pages.
-pub fn whole(bytes: u64) -> u64 {
+pub fn round_up_to_page(bytes: u64) -> u64 {
     bytes.div_ceil(PAGE as u64).saturating_mul(PAGE as u64)
 }
 
 /// The trailer and seal of a snapshot file. The file was complete once. Later damage is found when it is loaded.
 #[derive(Clone, Copy, Debug)]
-pub struct Sealed {
+pub struct SealedSnapshot {
     pub trailer: Trailer,
-    /// Where the log continues after it; `None` for seals of an earlier format.
+    /// The position at which the log continues. `None` for seals of an earlier format.
     pub base: Option<Base>,
 }
 
 /// A snapshot that has just been read completely and verified.
 #[derive(Debug)]
-pub struct Checked {
+pub struct VerifiedSnapshot {
     pub trailer: Trailer,
     pub seal: Vec<u8>,
 }
 
-/// Writes the data in `chunks`, seals them, and reads everything back. `base` gets the hash of the data, and returns the
-/// point from which the log continues.
+/// Writes and seals a snapshot, then reads it back to verify it. `base` maps the hash of the data to the snapshot's log position.
 pub fn write(
-    media: &mut impl Media,
+    disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     file: File,
     chunks: impl Iterator<Item = Block>,
     base: impl FnOnce(u128) -> Base,
-) -> Result<Base, BadSnapshot> {
-    let mut hasher = sum::Hasher::default();
+) -> Result<Base, SnapshotFileError> {
+    let mut hasher = checksum::Hasher::default();
     let mut length = 0;
-    media.create(file, 0)?;
+    disk.create(file, 0)?;
     for chunk in chunks {
-        media.write(file, length, &chunk)?;
+        disk.write(file, length, &chunk)?;
         hasher.update(&chunk);
         length += chunk.len() as u64;
     }
-    let data = hasher.digest();
-    let base = base(data);
-    let seal = self::seal(&base);
-    let (seal_length, hash) = (seal.len() as u64, sum::hash128(&seal));
-    let trailer =
-        Trailer { cluster, index: base.index, length, seal_length, data, seal: hash, build: Build::this() };
-    media.write(file, trailer.seal_offset(), &seal)?;
-    media.write(file, trailer.offset(), &trailer.encode())?;
-    check_file(media, cluster, file, |_| {})?;
+    let data_hash = hasher.digest();
+    let base = base(data_hash);
+    let seal = self::encode_seal(&base);
+    let (seal_length, seal_hash) = (seal.len() as u64, checksum::hash128(&seal));
+    let trailer = Trailer {
+        cluster,
+        index: base.index,
+        length,
+        seal_length,
+        data_hash,
+        seal_hash,
+        build: Build::current(),
+    };
+    disk.write(file, trailer.seal_offset(), &seal)?;
+    disk.write(file, trailer.offset(), &trailer.encode())?;
+    verify_file(disk, cluster, file, |_| {})?;
     Ok(base)
 }
 
-/// Reads only the last pages of a file.
-pub fn look(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<Sealed, BadSnapshot> {
-    let (trailer, seal) = end(media, cluster, file)?;
-    Ok(Sealed { trailer, base: base_of(&seal) })
+/// Reads the trailer and the seal, without verifying the data.
+pub fn inspect(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    file: File,
+) -> Result<SealedSnapshot, SnapshotFileError> {
+    let (trailer, seal) = read_trailer(disk, cluster, file)?;
+    Ok(SealedSnapshot { trailer, base: decode_seal(&seal) })
 }
 
 /// Reads trailer and seal.
-fn end(media: &mut impl Media, cluster: ClusterId, file: File) -> Result<(Trailer, Vec<u8>), BadSnapshot> {
-    let damaged = |what| BadSnapshot::Damaged { file, what };
-    let bytes = media.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, bytes)| *bytes);
+fn read_trailer(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    file: File,
+) -> Result<(Trailer, Vec<u8>), SnapshotFileError> {
+    let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
+    let file_len = disk.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, file_len)| *file_len);
     let page = PAGE as u64;
-    if bytes < page || !bytes.is_multiple_of(page) {
-        return Err(BadSnapshot::Unsealed(file));
+    if file_len < page || !file_len.is_multiple_of(page) {
+        return Err(SnapshotFileError::Unsealed(file));
     }
-    let mut last = BlockMut::zeroed(PAGE);
-    media.read(file, bytes - page, last.bytes_mut())?;
-    let trailer = match Trailer::decode(last.bytes()) {
+    let mut last_page = BlockMut::zeroed(PAGE);
+    disk.read(file, file_len - page, last_page.bytes_mut())?;
+    let trailer = match Trailer::decode(last_page.bytes()) {
         Ok(Some(trailer)) => trailer,
-        Ok(None) => return Err(BadSnapshot::Unsealed(file)),
-        Err((found, wrote)) => {
-            let (known, here) = (VERSION, Build::this());
-            return Err(BadSnapshot::Version { file, found, known, wrote, here });
+        Ok(None) => return Err(SnapshotFileError::Unsealed(file)),
+        Err((found, written_by)) => {
+            let (supported, current_build) = (VERSION, Build::current());
+            return Err(SnapshotFileError::UnsupportedVersion {
+                file,
+                found,
+                supported,
+                written_by,
+                current_build,
+            });
         }
     };
-    if (trailer.cluster, Some(trailer.index), trailer.offset()) != (cluster, file.snapshot(), bytes - page) {
-        return Err(damaged("its trailer belongs to another file"));
+    if (trailer.cluster, Some(trailer.index), trailer.offset())
+        != (cluster, file.snapshot_index(), file_len - page)
+    {
+        return Err(damage_error("its trailer belongs to another file"));
     }
-    let mut seal = BlockMut::zeroed(whole(trailer.seal_length) as usize);
-    media.read(file, trailer.seal_offset(), seal.bytes_mut())?;
+    let mut seal = BlockMut::zeroed(round_up_to_page(trailer.seal_length) as usize);
+    disk.read(file, trailer.seal_offset(), seal.bytes_mut())?;
     let seal = seal.bytes()[..trailer.seal_length as usize].to_vec();
-    if sum::hash128(&seal) != trailer.seal {
-        return Err(damaged("its seal does not match the recorded hash"));
+    if checksum::hash128(&seal) != trailer.seal_hash {
+        return Err(damage_error("its seal does not match the recorded hash"));
     }
     Ok((trailer, seal))
 }
 
-/// Reads the snapshot at an index completely, passes its data to `take` piece by piece, and verifies it. The data must not be
+/// Reads the snapshot at an index completely, passes its data to `on_data` piece by piece, and verifies it. The data must not be
 /// used before this has returned `Ok`. If there are two files for the index, uses the intact one.
-pub fn check(
-    media: &mut impl Media,
+pub fn read_verified(
+    disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     index: Index,
-    take: impl FnMut(&[u8]),
-) -> Result<Checked, BadSnapshot> {
-    let twin = File::Twin(index);
-    let has = |file: File, files: &[(File, u64)]| files.iter().any(|(name, _)| *name == file);
-    let files = media.files()?;
-    let is_twin = has(twin, &files)
-        && (!has(File::Snapshot(index), &files) || check_file(media, cluster, twin, |_| {}).is_ok());
-    check_file(media, cluster, if is_twin { twin } else { File::Snapshot(index) }, take)
+    on_data: impl FnMut(&[u8]),
+) -> Result<VerifiedSnapshot, SnapshotFileError> {
+    let alt_file = File::AltSnapshot(index);
+    let exists = |file: File, files: &[(File, u64)]| files.iter().any(|(name, _)| *name == file);
+    let files = disk.files()?;
+    let use_alt = exists(alt_file, &files)
+        && (!exists(File::Snapshot(index), &files) || verify_file(disk, cluster, alt_file, |_| {}).is_ok());
+    verify_file(disk, cluster, if use_alt { alt_file } else { File::Snapshot(index) }, on_data)
 }
 
-/// Does the same for a given file.
-pub fn check_file(
-    media: &mut impl Media,
+/// Like `read_verified`, but for a specific file.
+pub fn verify_file(
+    disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     file: File,
-    mut take: impl FnMut(&[u8]),
-) -> Result<Checked, BadSnapshot> {
-    let (trailer, seal) = end(media, cluster, file)?;
-    let mut hasher = sum::Hasher::default();
-    let mut piece = BlockMut::zeroed(1 << 20);
-    let mut at = 0;
-    while at < trailer.length {
-        let count = (whole(trailer.length) - at).min(piece.len() as u64) as usize;
-        let into = &mut piece.bytes_mut()[..count];
-        media.read(file, at, into)?;
-        let used = &into[..count.min((trailer.length - at) as usize)];
-        hasher.update(used);
-        take(used);
-        at += count as u64;
+    mut on_data: impl FnMut(&[u8]),
+) -> Result<VerifiedSnapshot, SnapshotFileError> {
+    let (trailer, seal) = read_trailer(disk, cluster, file)?;
+    let mut hasher = checksum::Hasher::default();
+    let mut chunk = BlockMut::zeroed(1 << 20);
+    let mut offset = 0;
+    while offset < trailer.length {
+        let count = (round_up_to_page(trailer.length) - offset).min(chunk.len() as u64) as usize;
+        let buf = &mut chunk.bytes_mut()[..count];
+        disk.read(file, offset, buf)?;
+        let data = &buf[..count.min((trailer.length - offset) as usize)];
+        hasher.update(data);
+        on_data(data);
+        offset += count as u64;
     }
-    if hasher.digest() != trailer.data {
-        let what = "its data do not match the recorded hash";
-        return Err(BadSnapshot::Damaged { file, what });
+    if hasher.digest() != trailer.data_hash {
+        let reason = "its data do not match the recorded hash";
+        return Err(SnapshotFileError::Damaged { file, reason });
     }
-    Ok(Checked { trailer, seal })
+    Ok(VerifiedSnapshot { trailer, seal })
 }
 
 #[cfg(test)]
@@ -263,23 +286,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trailer_round_trips_and_every_flipped_byte_is_noticed() {
+    fn trailer_round_trips_and_detects_every_flipped_byte() {
         let trailer = Trailer {
             cluster: ClusterId(7),
             index: Index(9),
             length: 5000,
             seal_length: 10,
-            data: 1 << 100,
-            seal: 3,
-            build: Build::this(),
+            data_hash: 1 << 100,
+            seal_hash: 3,
+            build: Build::current(),
         };
         assert_eq!(trailer.offset(), 3 * PAGE as u64);
         let page = trailer.encode();
         assert_eq!(Trailer::decode(&page), Ok(Some(trailer)));
-        for at in 0..PAGE {
-            let mut bad = page.to_vec();
-            bad[at] ^= 1;
-            assert_eq!(Trailer::decode(&bad), Ok(None), "byte {at}");
+        for offset in 0..PAGE {
+            let mut corrupted = page.to_vec();
+            corrupted[offset] ^= 1;
+            assert_eq!(Trailer::decode(&corrupted), Ok(None), "byte {offset}");
         }
     }
 }

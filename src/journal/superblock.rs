@@ -1,182 +1,188 @@
-//! The superblock: what a node must never forget, in four copies of two generations.
+//! The superblock holds a node's durable metadata. The file stores the last two generations, with two copies each.
 //!
-//! A new generation overwrites the older pair of copies, one copy after the other, and contains the hash of its predecessor. So a
-//! crash leaves the previous generation intact and tears at most one copy; even if any single copy is damaged as well, the newest
-//! generation can be read. Writing both copies at once would save a flush, but with a torn pair and one rotten copy of the other
-//! pair it would be impossible to tell which generation is the newest.
+//! A new generation overwrites the older pair, one copy at a time, and contains the hash of its predecessor. A crash therefore
+//! tears at most one copy and leaves the previous generation intact. The newest generation stays readable even if one more copy
+//! is damaged. Writing both copies at once would save a flush, but a torn pair plus one corrupt copy would make the newest
+//! generation ambiguous.
 
 use quorate_base::planted::{self, Bug};
-use quorate_base::ports::{File, Media};
+use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{
     Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership,
-    NodeId, PAGE, sum,
+    NodeId, PAGE, checksum,
 };
 
 use crate::OpenError;
 use crate::layout::Params;
-use crate::parcel::{Base, Marks};
+use crate::message::{Base, HardState};
 
-/// Bytes of a copy: enough for 16 members with keys and addresses of 255 bytes, and a plan of 12 steps.
-pub const COPY: usize = 2 * PAGE;
+/// The size of one copy. It fits 16 members with keys and 255-byte addresses, and a plan of 12 steps.
+pub const COPY_BYTES: usize = 2 * PAGE;
 pub const COPIES: usize = 4;
-pub const FILE_BYTES: u64 = (COPY * COPIES) as u64;
+pub const FILE_BYTES: u64 = (COPY_BYTES * COPIES) as u64;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSUP");
 /// Version 3 added the build that wrote the copy.
 pub const VERSION: u16 = 3;
-const ERAS: usize = 224;
+const ERAS_OFFSET: usize = 224;
 /// How many earlier eras are kept.
 const ERAS_MAX: usize = 8;
-/// At the same offset in every format: a build that cannot read the rest names the one that can.
-const BUILD: usize = ERAS + 16 * ERAS_MAX;
-const FIXED: usize = BUILD + 32;
+/// This offset is the same in every format version, so any build can report which build wrote the file.
+const BUILD_OFFSET: usize = ERAS_OFFSET + 16 * ERAS_MAX;
+const FIXED_BYTES: usize = BUILD_OFFSET + 32;
 
 /// The contents of one generation.
 ///
 /// ```text
 ///   0 magic u32 | 4 crc u32 over the rest | 8 version u16 | 10 copy u16 | 12 length u32 in use
-///  16 cluster u128 | 32 node u8, vote u8, zero | 40 generation u64 | 48 parent u128 | 64 era u64 | 72 after u64
-///  80 segment_bytes u64 | 88 header_slots u32 | 92 window_batches u32 | 96 promised u64 | 104 history u64
+///  16 cluster u128 | 32 node u8, vote u8, zero | 40 generation u64 | 48 parent_hash u128 | 64 era u64 | 72 era_start u64
+///  80 segment_bytes u64 | 88 header_slots u32 | 92 window_batches u32 | 96 promised u64 | 104 last_epoch u64
 /// 112 commit u64 | 120 base index u64 | 128 base epoch u64 | 136 base ticks u64 | 144 base chain u128
-/// 160 config_at u64 | 168 boot u64 | 176 recycled u64 | 184 watermark u64 |
+/// 160 config_index u64 | 168 boot u64 | 176 recycled_index u64 | 184 watermark u64
 /// 192 files u32 | 196 eras u32 | 200 incarnation u64 | 208 vote's incarnation u64 | 216 zero
-/// 224 eras: (era u64, after u64) x 8 | 352 build, 24 bytes | 376 zero | 384 configuration
+/// 224 eras: (era u64, era_start u64) x 8 | 352 build, 24 bytes | 376 zero | 384 configuration
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Super {
+pub struct Superblock {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub generation: u64,
     /// Hash of the previous generation.
-    pub parent: u128,
-    /// The newest era, and the index after which it began: see `Frame::era`.
+    pub parent_hash: u128,
+    /// The current era, which began after `era_start`. See `Frame::era`.
     pub era: u64,
-    pub after: Index,
-    /// Earlier eras that began below all later ones; frames may no longer record them.
-    pub older: Vec<(u64, Index)>,
+    pub era_start: Index,
+    /// Earlier eras whose start is below that of every later era. They are kept here because no frame may record them any more.
+    pub older_eras: Vec<(u64, Index)>,
     pub segment_bytes: u64,
     pub header_slots: u32,
     pub window_batches: u32,
     /// Batches up to here were recycled. A change of this field alone does not cause a write.
-    pub recycled: Index,
-    /// Every batch up to here has been durable: damage there came later.
+    pub recycled_index: Index,
+    /// All batches up to this index were once durable, so damage to them is corruption and not a torn write.
     pub watermark: Index,
     /// The number of segment files that may have been written to. If one of them is missing or too short, data is lost.
-    pub files: u32,
-    pub marks: Marks,
+    pub file_count: u32,
+    pub hard_state: HardState,
     /// The build that wrote this generation.
     pub build: Build,
 }
 
 /// Why a copy cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BadCopy {
+pub enum CopyError {
     Blank,
-    /// No magic number: torn, rotten, or not written by quorate.
-    Strange,
+    /// The copy is torn, corrupt, or was not written by quorate.
+    BadMagic,
     Damaged,
     /// An unknown format version, and the build that wrote it.
-    Version(u16, Build),
+    UnsupportedVersion(u16, Build),
 }
 
-impl Super {
+impl Superblock {
     pub fn encode(&self, copy: u16) -> Block {
         let mut config = Vec::new();
-        self.marks.config.encode(&mut config);
-        let length = FIXED + config.len();
-        assert!(length <= COPY, "a configuration of {} bytes does not fit the superblock", config.len());
-        let mut block = BlockMut::zeroed(COPY);
+        self.hard_state.config.encode(&mut config);
+        let length = FIXED_BYTES + config.len();
+        assert!(
+            length <= COPY_BYTES,
+            "a configuration of {} bytes does not fit the superblock",
+            config.len()
+        );
+        let mut block = BlockMut::zeroed(COPY_BYTES);
         let out = block.bytes_mut();
-        let marks = &self.marks;
+        let hard_state = &self.hard_state;
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         out[8..10].copy_from_slice(&VERSION.to_le_bytes());
         out[10..12].copy_from_slice(&copy.to_le_bytes());
         out[12..16].copy_from_slice(&(length as u32).to_le_bytes());
         out[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
         out[32] = self.node.0;
-        let vote = marks.vote.unwrap_or_default();
+        let vote = hard_state.vote.unwrap_or_default();
         out[33] = vote.id.0;
-        out[48..64].copy_from_slice(&self.parent.to_le_bytes());
+        out[48..64].copy_from_slice(&self.parent_hash.to_le_bytes());
         out[88..92].copy_from_slice(&self.header_slots.to_le_bytes());
-        out[196..200].copy_from_slice(&(self.older.len() as u32).to_le_bytes());
-        for (nth, (era, after)) in self.older.iter().enumerate() {
-            out[ERAS + nth * 16..][..8].copy_from_slice(&era.to_le_bytes());
-            out[ERAS + nth * 16 + 8..][..8].copy_from_slice(&after.0.to_le_bytes());
+        out[196..200].copy_from_slice(&(self.older_eras.len() as u32).to_le_bytes());
+        for (i, (era, era_start)) in self.older_eras.iter().enumerate() {
+            out[ERAS_OFFSET + i * 16..][..8].copy_from_slice(&era.to_le_bytes());
+            out[ERAS_OFFSET + i * 16 + 8..][..8].copy_from_slice(&era_start.0.to_le_bytes());
         }
-        out[192..196].copy_from_slice(&self.files.to_le_bytes());
+        out[192..196].copy_from_slice(&self.file_count.to_le_bytes());
         out[92..96].copy_from_slice(&self.window_batches.to_le_bytes());
-        out[144..160].copy_from_slice(&marks.base.chain.0.to_le_bytes());
+        out[144..160].copy_from_slice(&hard_state.base.chain.0.to_le_bytes());
         let numbers = [
             (40, self.generation),
             (64, self.era),
-            (72, self.after.0),
+            (72, self.era_start.0),
             (80, self.segment_bytes),
-            (96, marks.promised.0),
-            (104, marks.history.0),
-            (112, marks.commit.0),
-            (120, marks.base.index.0),
-            (128, marks.base.epoch.0),
-            (136, marks.base.ticks.0),
-            (160, marks.config_at.0),
-            (168, marks.boot.0),
-            (176, self.recycled.0),
+            (96, hard_state.promised.0),
+            (104, hard_state.last_epoch.0),
+            (112, hard_state.commit.0),
+            (120, hard_state.base.index.0),
+            (128, hard_state.base.epoch.0),
+            (136, hard_state.base.ticks.0),
+            (160, hard_state.config_index.0),
+            (168, hard_state.boot.0),
+            (176, self.recycled_index.0),
             (184, self.watermark.0),
-            (200, marks.incarnation.0),
+            (200, hard_state.incarnation.0),
             (208, vote.incarnation.0),
         ];
-        for (at, number) in numbers {
-            out[at..at + 8].copy_from_slice(&number.to_le_bytes());
+        for (offset, number) in numbers {
+            out[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
         }
-        out[BUILD..BUILD + Build::LENGTH].copy_from_slice(self.build.bytes());
-        out[FIXED..length].copy_from_slice(&config);
-        let crc = sum::crc32c(&out[8..]);
+        out[BUILD_OFFSET..BUILD_OFFSET + Build::LENGTH].copy_from_slice(self.build.bytes());
+        out[FIXED_BYTES..length].copy_from_slice(&config);
+        let crc = checksum::crc32c(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         block.freeze()
     }
 
-    pub fn decode(bytes: &[u8], copy: u16) -> Result<Super, BadCopy> {
-        let Some(bytes) = bytes.first_chunk::<COPY>() else { return Err(BadCopy::Damaged) };
-        let u16_at = |at: usize| u16::from_le_bytes(bytes[at..at + 2].try_into().unwrap());
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
-        let u128_at = |at: usize| u128::from_le_bytes(bytes[at..at + 16].try_into().unwrap());
+    pub fn decode(bytes: &[u8], copy: u16) -> Result<Superblock, CopyError> {
+        let Some(bytes) = bytes.first_chunk::<COPY_BYTES>() else { return Err(CopyError::Damaged) };
+        let u16_at = |offset: usize| u16::from_le_bytes(bytes[offset..offset + 2].try_into().unwrap());
+        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
+        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
+        let u128_at = |offset: usize| u128::from_le_bytes(bytes[offset..offset + 16].try_into().unwrap());
         if u32_at(0) != MAGIC {
-            let blank = bytes.iter().all(|&byte| byte == 0);
-            return Err(if blank { BadCopy::Blank } else { BadCopy::Strange });
+            let is_blank = bytes.iter().all(|&byte| byte == 0);
+            return Err(if is_blank { CopyError::Blank } else { CopyError::BadMagic });
         }
-        if u32_at(4) != sum::crc32c(&bytes[8..]) {
-            return Err(BadCopy::Damaged);
+        if u32_at(4) != checksum::crc32c(&bytes[8..]) {
+            return Err(CopyError::Damaged);
         }
         if u16_at(8) != VERSION {
-            return Err(BadCopy::Version(u16_at(8), Build::at(&bytes[BUILD..])));
+            return Err(CopyError::UnsupportedVersion(u16_at(8), Build::from_bytes(&bytes[BUILD_OFFSET..])));
         }
         let length = u32_at(12) as usize;
         let eras = u32_at(196) as usize;
-        if u16_at(10) != copy || !(FIXED..=COPY).contains(&length) || eras > ERAS_MAX {
-            return Err(BadCopy::Damaged);
+        if u16_at(10) != copy || !(FIXED_BYTES..=COPY_BYTES).contains(&length) || eras > ERAS_MAX {
+            return Err(CopyError::Damaged);
         }
-        let mut rest = &bytes[FIXED..length];
-        let config = Membership::decode(&mut rest).ok_or(BadCopy::Damaged)?;
-        Ok(Super {
+        let mut rest = &bytes[FIXED_BYTES..length];
+        let config = Membership::decode(&mut rest).ok_or(CopyError::Damaged)?;
+        Ok(Superblock {
             cluster: ClusterId(u128_at(16)),
             node: NodeId(bytes[32]),
             generation: u64_at(40),
-            parent: u128_at(48),
+            parent_hash: u128_at(48),
             era: u64_at(64),
-            after: Index(u64_at(72)),
-            older: (0..eras).map(|n| (u64_at(ERAS + n * 16), Index(u64_at(ERAS + n * 16 + 8)))).collect(),
+            era_start: Index(u64_at(72)),
+            older_eras: (0..eras)
+                .map(|n| (u64_at(ERAS_OFFSET + n * 16), Index(u64_at(ERAS_OFFSET + n * 16 + 8))))
+                .collect(),
             segment_bytes: u64_at(80),
             header_slots: u32_at(88),
             window_batches: u32_at(92),
-            recycled: Index(u64_at(176)),
+            recycled_index: Index(u64_at(176)),
             watermark: Index(u64_at(184)),
-            files: u32_at(192),
-            build: Build::at(&bytes[BUILD..]),
-            marks: Marks {
+            file_count: u32_at(192),
+            build: Build::from_bytes(&bytes[BUILD_OFFSET..]),
+            hard_state: HardState {
                 promised: Epoch(u64_at(96)),
                 vote: Some(MemberId { id: NodeId(bytes[33]), incarnation: Incarnation(u64_at(208)) })
                     .filter(|vote| vote.id.0 != 0),
-                history: Epoch(u64_at(104)),
+                last_epoch: Epoch(u64_at(104)),
                 commit: Index(u64_at(112)),
                 base: Base {
                     index: Index(u64_at(120)),
@@ -185,39 +191,40 @@ impl Super {
                     ticks: quorate_base::Nanos(u64_at(136)),
                 },
                 config,
-                config_at: Index(u64_at(160)),
+                config_index: Index(u64_at(160)),
                 incarnation: Incarnation(u64_at(200)),
                 boot: BootCount(u64_at(168)),
             },
         })
     }
 
-    /// The hash by which the next generation refers to this one; the same for both copies. It leaves out the members' keys:
-    /// release 0.2.0 ignores them, and the generations that it writes must still continue this one.
+    /// The `parent_hash` of the next generation. It is the same for both copies. It excludes the members' keys, because release
+    /// 0.2.0 ignores them and must compute the same hash.
     pub fn hash(&self) -> u128 {
-        let marks = Marks { config: self.marks.config.without_keys(), ..self.marks.clone() };
-        let block = Super { marks, ..self.clone() }.encode(0);
-        sum::hash128(&block[12..])
+        let hard_state =
+            HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
+        let block = Superblock { hard_state, ..self.clone() }.encode(0);
+        checksum::hash128(&block[12..])
     }
 
-    /// The next generation, to be changed and written.
-    pub fn successor(&self) -> Super {
-        let (generation, parent) = (self.generation + 1, self.hash());
-        Super { generation, parent, build: Build::this(), ..self.clone() }
+    /// Returns a copy as the next generation, for the caller to modify and write.
+    pub fn successor(&self) -> Superblock {
+        let (generation, parent_hash) = (self.generation + 1, self.hash());
+        Superblock { generation, parent_hash, build: Build::current(), ..self.clone() }
     }
 
-    /// Sets a new end of the log: batches above `after` from earlier eras are no longer part of it.
-    pub fn begin_era(&mut self, after: Index) {
-        self.older.push((self.era, self.after));
-        self.older.retain(|older| older.1 < after);
-        let surplus = self.older.len().saturating_sub(ERAS_MAX);
-        self.older.drain(..surplus);
+    /// Starts a new era, which invalidates all earlier batches above `era_start`.
+    pub fn begin_era(&mut self, era_start: Index) {
+        self.older_eras.push((self.era, self.era_start));
+        self.older_eras.retain(|era| era.1 < era_start);
+        let surplus = self.older_eras.len().saturating_sub(ERAS_MAX);
+        self.older_eras.drain(..surplus);
         self.era += 1;
-        self.after = after;
+        self.era_start = era_start;
     }
 
-    /// The two copies to write this generation to: one after the other, never both at once.
-    pub fn copies(&self) -> [u16; 2] {
+    /// The two copies that this generation overwrites. They must be written one after the other.
+    pub fn target_copies(&self) -> [u16; 2] {
         let pair = match planted::is(Bug::OverwriteSuperblock) {
             false => (self.generation % 2) as u16 * 2,
             true => 0,
@@ -226,85 +233,95 @@ impl Super {
     }
 
     pub fn offset(copy: u16) -> u64 {
-        u64::from(copy) * COPY as u64
+        u64::from(copy) * COPY_BYTES as u64
     }
 
     /// Writes both copies; only for use before the event loop runs.
-    pub fn write(&self, media: &mut impl Media) -> Result<(), OpenError> {
-        for copy in self.copies() {
-            media.write(File::Super, Super::offset(copy), &self.encode(copy))?;
+    pub fn write(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
+        for copy in self.target_copies() {
+            disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
         }
         Ok(())
     }
 
-    pub fn params(&self, run: &Params) -> Params {
+    pub fn params(&self, configured: &Params) -> Params {
         Params {
             segment_bytes: self.segment_bytes,
             header_slots: self.header_slots,
             window_batches: self.window_batches,
-            ..*run
+            ..*configured
         }
     }
 }
 
 /// The four copies as they were read.
-pub type Copies = [Result<Super, BadCopy>; COPIES];
+pub type Copies = [Result<Superblock, CopyError>; COPIES];
 
 /// Reads all copies. A copy on a bad sector counts as damaged.
-pub fn read(media: &mut impl Media) -> Copies {
+pub fn read(disk: &mut impl BlockingDisk) -> Copies {
     std::array::from_fn(|copy| {
-        let mut block = BlockMut::zeroed(COPY);
-        match media.read(File::Super, Super::offset(copy as u16), block.bytes_mut()) {
-            Ok(()) => Super::decode(block.bytes(), copy as u16),
-            Err(_) => Err(BadCopy::Damaged),
+        let mut block = BlockMut::zeroed(COPY_BYTES);
+        match disk.read(File::Superblock, Superblock::offset(copy as u16), block.bytes_mut()) {
+            Ok(()) => Superblock::decode(block.bytes(), copy as u16),
+            Err(_) => Err(CopyError::Damaged),
         }
     })
 }
 
-/// Chooses the generation to use: the newest, if both its copies are intact, or if one is and the previous generation has an
-/// intact copy that it continues. Then one torn write and one damaged copy explain all missing copies. With fewer intact copies
-/// there may have been a newer generation, and `choose` fails instead of guessing.
+/// Returns the newest generation. Either both of its copies must be intact, or one copy and a matching copy of its parent. One
+/// torn write and one damaged copy then explain all missing copies. With fewer intact copies a newer generation may have existed,
+/// so this fails instead of guessing.
 ///
-/// Two boots may each have written a generation of the same number, if the first write was torn and the second boot did not see
-/// it. If a copy from the first boot reappears, it is the older one.
-pub fn choose(copies: &Copies) -> Result<Super, OpenError> {
+/// Two boots can write the same generation number if the first write was torn and the second boot did not see it. The higher boot
+/// count wins.
+pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     for (copy, found) in copies.iter().enumerate() {
-        if let Err(BadCopy::Version(found, build)) = found {
-            let (file, offset, known) = (File::Super, Super::offset(copy as u16), VERSION);
-            let (found, wrote) = (*found, *build);
-            return Err(OpenError::Format { file, offset, found, known, wrote, here: Build::this() });
+        if let Err(CopyError::UnsupportedVersion(found, build)) = found {
+            let (file, offset, supported) = (File::Superblock, Superblock::offset(copy as u16), VERSION);
+            let (found, written_by) = (*found, *build);
+            return Err(OpenError::UnsupportedFormat {
+                file,
+                offset,
+                found,
+                supported,
+                written_by,
+                current_build: Build::current(),
+            });
         }
     }
-    if copies.iter().all(|copy| copy == &Err(BadCopy::Blank)) {
-        return Err(OpenError::Unfinished);
+    if copies.iter().all(|copy| copy == &Err(CopyError::Blank)) {
+        return Err(OpenError::FormatInterrupted);
     }
-    if copies.iter().all(|copy| matches!(copy, Err(BadCopy::Strange | BadCopy::Blank))) {
-        return Err(OpenError::Strange { file: File::Super, offset: 0 });
+    if copies.iter().all(|copy| matches!(copy, Err(CopyError::BadMagic | CopyError::Blank))) {
+        return Err(OpenError::ForeignFile { file: File::Superblock, offset: 0 });
     }
-    let good = || copies.iter().flatten();
-    let damaged = |why| OpenError::SuperDamaged { offset: first_bad(copies), why };
+    let intact_copies = || copies.iter().flatten();
+    let damage_error = |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
     if planted::is(Bug::OldestSuperblock) {
-        return good().min_by_key(|copy| copy.generation).cloned().ok_or(damaged("no copy is intact"));
+        return intact_copies()
+            .min_by_key(|copy| copy.generation)
+            .cloned()
+            .ok_or(damage_error("no copy is intact"));
     }
-    let age = |copy: &&Super| (copy.generation, copy.marks.boot);
-    let newest = good().max_by_key(age).ok_or(damaged("no copy is intact"))?;
-    let same = good().filter(|copy| *copy == newest).count();
-    if good().any(|copy| age(&copy) == age(&newest) && copy != newest) {
-        return Err(damaged("two copies of one generation differ"));
+    let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
+    let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
+    let newest_count = intact_copies().filter(|copy| *copy == newest).count();
+    if intact_copies().any(|copy| rank(&copy) == rank(&newest) && copy != newest) {
+        return Err(damage_error("two copies of one generation differ"));
     }
-    let before = || good().filter(|copy| copy.generation + 1 == newest.generation);
-    if before().any(|copy| copy.hash() != newest.parent) {
-        return Err(damaged("the newest generation does not continue the one before"));
+    let parent_copies = || intact_copies().filter(|copy| copy.generation + 1 == newest.generation);
+    if parent_copies().any(|copy| copy.hash() != newest.parent_hash) {
+        return Err(damage_error("the newest generation does not continue the one before"));
     }
-    match same {
+    match newest_count {
         2 => Ok(newest.clone()),
-        1 if before().next().is_some() => Ok(newest.clone()),
-        _ => Err(damaged("too few copies are intact to know which is the newest")),
+        1 if parent_copies().next().is_some() => Ok(newest.clone()),
+        _ => Err(damage_error("too few copies are intact to know which is the newest")),
     }
 }
 
-fn first_bad(copies: &Copies) -> u64 {
-    Super::offset(copies.iter().position(Result::is_err).unwrap_or(0) as u16)
+fn first_bad_offset(copies: &Copies) -> u64 {
+    Superblock::offset(copies.iter().position(Result::is_err).unwrap_or(0) as u16)
 }
 
 #[cfg(test)]
@@ -315,22 +332,22 @@ mod tests {
     use crate::Params;
     use crate::test_disk::TestDisk;
 
-    fn disk() -> TestDisk {
+    fn formatted_disk() -> TestDisk {
         let mut disk = TestDisk::default();
-        let config = Membership::of_voters(3);
-        let me = MemberId { id: NodeId(2), incarnation: Incarnation(2) };
-        crate::format(&mut disk, ClusterId(5), me, config, BootCount(0), &Params::tiny()).unwrap();
+        let config = Membership::with_voters(3);
+        let member_id = MemberId { id: NodeId(2), incarnation: Incarnation(2) };
+        crate::format(&mut disk, ClusterId(5), member_id, config, BootCount(0), &Params::tiny()).unwrap();
         disk
     }
 
-    fn tear(disk: &mut TestDisk, block: &Block, copy: u16, sectors: std::ops::Range<usize>) {
-        let at = Super::offset(copy) as usize + sectors.start * 512;
+    fn write_torn(disk: &mut TestDisk, block: &Block, copy: u16, sectors: std::ops::Range<usize>) {
+        let offset = Superblock::offset(copy) as usize + sectors.start * 512;
         let bytes = &block.padded()[sectors.start * 512..sectors.end * 512];
-        disk.files.get_mut(&File::Super).unwrap()[at..at + bytes.len()].copy_from_slice(bytes);
+        disk.files.get_mut(&File::Superblock).unwrap()[offset..offset + bytes.len()].copy_from_slice(bytes);
     }
 
-    fn spoil(disk: &mut TestDisk, copy: u16) {
-        disk.files.get_mut(&File::Super).unwrap()[Super::offset(copy) as usize + 100] ^= 4;
+    fn corrupt(disk: &mut TestDisk, copy: u16) {
+        disk.files.get_mut(&File::Superblock).unwrap()[Superblock::offset(copy) as usize + 100] ^= 4;
     }
 
     /// After one crash and one damaged copy, either the last acknowledged generation is read, or the one that was being written.
@@ -338,29 +355,30 @@ mod tests {
     fn one_torn_write_and_one_damaged_copy_are_survived() {
         for generations in 0..3 {
             for stage in 0..4 {
-                for spoilt in 0..5 {
-                    let mut disk = disk();
-                    let mut acked = choose(&read(&mut disk)).unwrap();
+                for corrupted in 0..5 {
+                    let mut disk = formatted_disk();
+                    let mut acked = choose_newest(&read(&mut disk)).unwrap();
                     for _ in 0..generations {
                         acked = acked.successor();
                         acked.write(&mut disk).unwrap();
                     }
                     let mut next = acked.successor();
-                    next.marks.promised = Epoch(9);
-                    let [first, second] = next.copies();
+                    next.hard_state.promised = Epoch(9);
+                    let [first, second] = next.target_copies();
                     // The stages: no write, the first copy torn, the first copy whole, the second copy torn.
-                    let whole = COPY / 512;
-                    for (copy, sectors) in
-                        [(first, 0..[0, 3, whole, whole][stage]), (second, 0..[0, 0, 0, 1][stage])]
-                    {
+                    let all_sectors = COPY_BYTES / 512;
+                    for (copy, sectors) in [
+                        (first, 0..[0, 3, all_sectors, all_sectors][stage]),
+                        (second, 0..[0, 0, 0, 1][stage]),
+                    ] {
                         let sectors = if sectors.end == 1 { 0..1 } else { sectors };
-                        tear(&mut disk, &next.encode(copy), copy, sectors);
+                        write_torn(&mut disk, &next.encode(copy), copy, sectors);
                     }
-                    if spoilt < 4 {
-                        spoil(&mut disk, spoilt);
+                    if corrupted < 4 {
+                        corrupt(&mut disk, corrupted);
                     }
-                    let chosen = choose(&read(&mut disk)).unwrap();
-                    assert!(chosen == acked || chosen == next, "{generations} {stage} {spoilt}");
+                    let chosen = choose_newest(&read(&mut disk)).unwrap();
+                    assert!(chosen == acked || chosen == next, "{generations} {stage} {corrupted}");
                 }
             }
         }
@@ -368,74 +386,78 @@ mod tests {
 
     #[test]
     fn a_lost_write_of_either_copy_is_survived() {
-        for lost in 0..2 {
-            let mut disk = disk();
-            let next = choose(&read(&mut disk)).unwrap().successor();
-            let copy = next.copies()[1 - lost];
-            disk.write(File::Super, Super::offset(copy), &next.encode(copy)).unwrap();
-            assert_eq!(choose(&read(&mut disk)).unwrap(), next);
+        for lost_copy in 0..2 {
+            let mut disk = formatted_disk();
+            let next = choose_newest(&read(&mut disk)).unwrap().successor();
+            let copy = next.target_copies()[1 - lost_copy];
+            disk.write(File::Superblock, Superblock::offset(copy), &next.encode(copy)).unwrap();
+            assert_eq!(choose_newest(&read(&mut disk)).unwrap(), next);
         }
     }
 
     /// A crash left a generation in one copy. That copy was damaged when the next boot wrote its own generation of the same
     /// number. Then the disk lost a write that it had confirmed, and the earlier copy reappeared.
     #[test]
-    fn an_earlier_boots_generation_does_not_count_against_a_later_ones() {
-        for back in 0..2 {
-            let mut disk = disk();
-            let acked = choose(&read(&mut disk)).unwrap();
+    fn later_boot_wins_on_equal_generation() {
+        for stale_copy in 0..2 {
+            let mut disk = formatted_disk();
+            let acked = choose_newest(&read(&mut disk)).unwrap();
             let mut torn = acked.successor();
-            torn.marks.promised = Epoch(9);
+            torn.hard_state.promised = Epoch(9);
             let mut next = acked.successor();
-            next.marks.boot.0 += 1;
+            next.hard_state.boot.0 += 1;
             next.write(&mut disk).unwrap();
-            let copy = next.copies()[back];
-            tear(&mut disk, &torn.encode(copy), copy, 0..COPY / 512);
-            assert_eq!(choose(&read(&mut disk)).unwrap(), next);
+            let copy = next.target_copies()[stale_copy];
+            write_torn(&mut disk, &torn.encode(copy), copy, 0..COPY_BYTES / 512);
+            assert_eq!(choose_newest(&read(&mut disk)).unwrap(), next);
         }
     }
 
     #[test]
     fn too_many_damaged_copies_are_an_error() {
-        let refuse = |spoilt: &[u16]| {
-            let mut disk = disk();
-            spoilt.iter().for_each(|&copy| spoil(&mut disk, copy));
-            choose(&read(&mut disk))
+        let open_corrupted = |corrupted: &[u16]| {
+            let mut disk = formatted_disk();
+            corrupted.iter().for_each(|&copy| corrupt(&mut disk, copy));
+            choose_newest(&read(&mut disk))
         };
-        let newest = choose(&read(&mut disk())).unwrap().copies();
+        let newest = choose_newest(&read(&mut formatted_disk())).unwrap().target_copies();
         let other = [newest[0] ^ 2, newest[1] ^ 2];
-        assert!(matches!(refuse(&[newest[0], other[0], other[1]]), Err(OpenError::SuperDamaged { .. })));
-        assert!(matches!(refuse(&[0, 1, 2, 3]), Err(OpenError::SuperDamaged { .. })));
-        assert!(refuse(&[newest[0], other[0]]).is_ok());
+        assert!(matches!(
+            open_corrupted(&[newest[0], other[0], other[1]]),
+            Err(OpenError::SuperblockDamaged { .. })
+        ));
+        assert!(matches!(open_corrupted(&[0, 1, 2, 3]), Err(OpenError::SuperblockDamaged { .. })));
+        assert!(open_corrupted(&[newest[0], other[0]]).is_ok());
     }
 
     #[test]
-    fn every_flipped_byte_is_noticed() {
-        let sup = choose(&read(&mut disk())).unwrap();
-        let bytes = sup.encode(1);
-        assert_eq!(Super::decode(&bytes, 1), Ok(sup));
-        for at in 0..COPY {
-            let mut bad = bytes.to_vec();
-            bad[at] ^= 2;
-            assert!(Super::decode(&bad, 1).is_err(), "byte {at}");
+    fn every_flipped_byte_is_detected() {
+        let superblock = choose_newest(&read(&mut formatted_disk())).unwrap();
+        let bytes = superblock.encode(1);
+        assert_eq!(Superblock::decode(&bytes, 1), Ok(superblock));
+        for offset in 0..COPY_BYTES {
+            let mut corrupted = bytes.to_vec();
+            corrupted[offset] ^= 2;
+            assert!(Superblock::decode(&corrupted, 1).is_err(), "byte {offset}");
         }
-        assert_eq!(Super::decode(&bytes, 2), Err(BadCopy::Damaged));
+        assert_eq!(Superblock::decode(&bytes, 2), Err(CopyError::Damaged));
     }
 
     /// Regression: after a node with recorded keys had run release 0.2.0, its directory could not be opened.
     #[test]
     fn a_release_that_ignores_keys_continues_the_generations() {
-        let mut disk = disk();
-        let mut keyed = choose(&read(&mut disk)).unwrap().successor();
-        let member = keyed.marks.config.members()[0].clone();
-        keyed.marks.config = keyed.marks.config.with(Member { key: Some(Fingerprint([7; 16])), ..member });
-        keyed.write(&mut disk).unwrap();
-        assert_eq!(choose(&read(&mut disk)), Ok(keyed.clone()));
-        let mut seen = keyed;
-        seen.marks.config = seen.marks.config.without_keys();
-        let next = seen.successor();
+        let mut disk = formatted_disk();
+        let mut with_keys = choose_newest(&read(&mut disk)).unwrap().successor();
+        let member = with_keys.hard_state.config.members()[0].clone();
+        with_keys.hard_state.config =
+            with_keys.hard_state.config.with_member(Member { key: Some(Fingerprint([7; 16])), ..member });
+        with_keys.write(&mut disk).unwrap();
+        assert_eq!(choose_newest(&read(&mut disk)), Ok(with_keys.clone()));
+        let mut without_keys = with_keys;
+        without_keys.hard_state.config = without_keys.hard_state.config.without_keys();
+        let next = without_keys.successor();
         next.write(&mut disk).unwrap();
-        assert_eq!(choose(&read(&mut disk)), Ok(next));
+        assert_eq!(choose_newest(&read(&mut disk)), Ok(next));
     }
 
     #[test]
@@ -446,10 +468,10 @@ mod tests {
             ..Member::new(NodeId(id), Incarnation(u64::MAX), Role::Voter, address.clone())
         };
         let mut config = Membership::new((1..=MEMBERS_MAX as u8).map(member).collect());
-        let step = |id| Step::Move { id: NodeId(id), address: address.clone() };
+        let step = |id| Step::UpdateAddress { id: NodeId(id), address: address.clone() };
         config.plan = Plan::new(Index(9), (1..=STEPS_MAX as u8).map(step).collect());
-        let mut sup = choose(&read(&mut disk())).unwrap();
-        sup.marks.config = config;
-        assert_eq!(Super::decode(&sup.encode(0), 0), Ok(sup));
+        let mut superblock = choose_newest(&read(&mut formatted_disk())).unwrap();
+        superblock.hard_state.config = config;
+        assert_eq!(Superblock::decode(&superblock.encode(0), 0), Ok(superblock));
     }
 }

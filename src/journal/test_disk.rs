@@ -3,41 +3,41 @@
 
 use std::collections::BTreeMap;
 
-use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Media};
+use quorate_base::ports::{BlockingDisk, Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, PAGE, Rng};
 
 const SECTOR: usize = 512;
 
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum DiskRequest {
     Write { file: File, offset: u64, block: Block },
     Read { file: File, offset: u64, len: usize },
     Create { file: File, len: u64 },
-    End { file: File, len: u64 },
+    Truncate { file: File, len: u64 },
     Remove { file: File },
 }
 
-/// How likely writes in flight vanish or tear when the power fails.
+/// The probabilities that an in-flight write is lost or torn by a power failure.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Crash {
-    pub vanish: f64,
-    pub tear: f64,
+pub struct CrashModel {
+    pub loss_probability: f64,
+    pub tear_probability: f64,
 }
 
 #[derive(Clone, Default)]
 pub struct TestDisk {
     pub files: BTreeMap<File, Vec<u8>>,
-    pub asked: Vec<(u64, Ask)>,
-    /// The bytes of the last removed snapshot, without its trailer: the next snapshot file starts with them.
-    pub spare: Option<Vec<u8>>,
+    pub in_flight: Vec<(u64, DiskRequest)>,
+    /// The last removed snapshot file without its trailer. The next snapshot file reuses these bytes.
+    pub spare_file: Option<Vec<u8>>,
     /// The maximum number of bytes that all files may take together.
     pub capacity: Option<u64>,
-    /// Writes through `Media` until the power fails, in the middle of the last one.
+    /// The number of `BlockingDisk` writes until the power fails. The last of them is torn.
     pub writes_left: Option<u64>,
     pub read_only: bool,
     pub writes: u64,
-    /// Bytes read through `Media`.
-    pub read: u64,
+    /// Bytes read through `BlockingDisk`.
+    pub bytes_read: u64,
 }
 
 impl TestDisk {
@@ -45,97 +45,98 @@ impl TestDisk {
         DiskFault { operation, file, offset, reason: reason.into() }
     }
 
-    fn put(&mut self, file: File, offset: u64, bytes: &[u8]) {
-        let into = self.files.get_mut(&file).expect("written after it was created");
+    fn write_at(&mut self, file: File, offset: u64, bytes: &[u8]) {
+        let buf = self.files.get_mut(&file).expect("written after it was created");
         let end = offset as usize + bytes.len();
-        if into.len() < end {
-            assert!(file.grows(), "{file} is written beyond its end");
-            into.resize(end, 0);
+        if buf.len() < end {
+            assert!(file.can_grow(), "{file} is written beyond its end");
+            buf.resize(end, 0);
         }
-        into[offset as usize..end].copy_from_slice(bytes);
+        buf[offset as usize..end].copy_from_slice(bytes);
     }
 
-    fn has_room(&self, len: u64) -> bool {
+    fn has_space(&self, len: u64) -> bool {
         let used: usize = self.files.values().map(Vec::len).sum();
         self.capacity.is_none_or(|capacity| used as u64 + len <= capacity)
     }
 
-    /// Executes the `nth` request in flight and returns its completion.
-    pub fn complete(&mut self, nth: usize) -> DiskEvent {
-        let (token, ask) = self.asked.remove(nth);
-        match ask {
-            Ask::Write { file, offset, block } => {
-                self.put(file, offset, block.padded());
+    /// Executes the in-flight request at `index` and returns its completion.
+    pub fn complete(&mut self, index: usize) -> DiskEvent {
+        let (token, request) = self.in_flight.remove(index);
+        match request {
+            DiskRequest::Write { file, offset, block } => {
+                self.write_at(file, offset, block.padded());
                 DiskEvent::Written { token, result: Ok(()) }
             }
-            Ask::Read { file, offset, len } => {
+            DiskRequest::Read { file, offset, len } => {
                 let mut block = BlockMut::zeroed(len);
-                let result = Media::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
+                let result =
+                    BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
                 DiskEvent::Read { token, result }
             }
-            Ask::Create { file, len } => {
-                let result = Media::create(self, file, len);
+            DiskRequest::Create { file, len } => {
+                let result = BlockingDisk::create(self, file, len);
                 if result.is_ok()
-                    && let Some(spare) = self.spare.take_if(|_| file.snapshot().is_some())
+                    && let Some(spare_file) = self.spare_file.take_if(|_| file.snapshot_index().is_some())
                 {
-                    self.files.insert(file, spare);
+                    self.files.insert(file, spare_file);
                 }
                 DiskEvent::Created { token, result }
             }
-            Ask::End { file, len } => {
+            DiskRequest::Truncate { file, len } => {
                 if let Some(bytes) = self.files.get_mut(&file) {
                     bytes.truncate(len as usize);
                 }
                 DiskEvent::Written { token, result: Ok(()) }
             }
-            Ask::Remove { file } => {
-                let gone = self.files.remove(&file).filter(|_| file.snapshot().is_some());
-                self.spare = gone.map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
+            DiskRequest::Remove { file } => {
+                let removed = self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
+                self.spare_file = removed.map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
                 DiskEvent::Removed { token, result: Ok(()) }
             }
         }
     }
 
-    /// Fails the `nth` request in flight.
-    pub fn refuse(&mut self, nth: usize, reason: &str) -> DiskEvent {
-        let (token, ask) = self.asked.remove(nth);
-        match ask {
-            Ask::Write { file, offset, .. } => {
+    /// Fails the in-flight request at `index`.
+    pub fn fail(&mut self, index: usize, reason: &str) -> DiskEvent {
+        let (token, request) = self.in_flight.remove(index);
+        match request {
+            DiskRequest::Write { file, offset, .. } => {
                 DiskEvent::Written { token, result: Err(TestDisk::fault("write", file, offset, reason)) }
             }
-            Ask::Read { file, offset, .. } => {
+            DiskRequest::Read { file, offset, .. } => {
                 DiskEvent::Read { token, result: Err(TestDisk::fault("read", file, offset, reason)) }
             }
-            Ask::Create { file, .. } => {
+            DiskRequest::Create { file, .. } => {
                 DiskEvent::Created { token, result: Err(TestDisk::fault("create", file, 0, reason)) }
             }
-            Ask::End { file, len } => {
+            DiskRequest::Truncate { file, len } => {
                 DiskEvent::Written { token, result: Err(TestDisk::fault("end", file, len, reason)) }
             }
-            Ask::Remove { file } => {
+            DiskRequest::Remove { file } => {
                 DiskEvent::Removed { token, result: Err(TestDisk::fault("remove", file, 0, reason)) }
             }
         }
     }
 
-    /// The power fails: each write in flight vanishes, tears or is written completely.
-    pub fn crash(&mut self, rng: &mut Rng, how: Crash) {
-        for (_, ask) in std::mem::take(&mut self.asked) {
-            match ask {
-                Ask::Write { file, offset, block } => {
-                    let fate = rng.unit();
-                    if fate < how.vanish {
+    /// Simulates a power failure. Each in-flight write is lost, torn or completed.
+    pub fn crash(&mut self, rng: &mut Rng, model: CrashModel) {
+        for (_, request) in std::mem::take(&mut self.in_flight) {
+            match request {
+                DiskRequest::Write { file, offset, block } => {
+                    let sample = rng.next_f64();
+                    if sample < model.loss_probability {
                         continue;
                     }
-                    let tear = fate < how.vanish + how.tear;
-                    self.land(rng, file, offset, block.padded(), tear);
+                    let is_torn = sample < model.loss_probability + model.tear_probability;
+                    self.write_sectors(rng, file, offset, block.padded(), is_torn);
                 }
                 // A file that was being created is too short, or missing.
-                Ask::Create { file, len } if rng.chance(0.5) => {
-                    let made = rng.below(len / PAGE as u64 + 1) as usize * PAGE;
-                    self.files.insert(file, vec![0; made]);
+                DiskRequest::Create { file, len } if rng.chance(0.5) => {
+                    let created_len = rng.below(len / PAGE as u64 + 1) as usize * PAGE;
+                    self.files.insert(file, vec![0; created_len]);
                 }
-                Ask::Remove { file } if rng.chance(0.5) => {
+                DiskRequest::Remove { file } if rng.chance(0.5) => {
                     self.files.remove(&file);
                 }
                 _ => {}
@@ -143,10 +144,10 @@ impl TestDisk {
         }
     }
 
-    fn land(&mut self, rng: &mut Rng, file: File, offset: u64, bytes: &[u8], tear: bool) {
-        for (nth, sector) in bytes.chunks(SECTOR).enumerate() {
-            if !tear || rng.chance(0.5) {
-                self.put(file, offset + (nth * SECTOR) as u64, sector);
+    fn write_sectors(&mut self, rng: &mut Rng, file: File, offset: u64, bytes: &[u8], is_torn: bool) {
+        for (index, sector) in bytes.chunks(SECTOR).enumerate() {
+            if !is_torn || rng.chance(0.5) {
+                self.write_at(file, offset + (index * SECTOR) as u64, sector);
             }
         }
     }
@@ -156,47 +157,49 @@ impl Disk for TestDisk {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
         assert!(offset.is_multiple_of(PAGE as u64));
         let end = offset + block.padded().len() as u64;
-        for (_, ask) in &self.asked {
-            if let Ask::Write { file: other, offset: at, block } = ask {
-                let apart = *other != file || end <= *at || offset >= *at + block.padded().len() as u64;
-                assert!(apart, "{file} at {offset} is written again before the old write came back");
+        for (_, request) in &self.in_flight {
+            if let DiskRequest::Write { file: other_file, offset: other_offset, block } = request {
+                let is_disjoint = *other_file != file
+                    || end <= *other_offset
+                    || offset >= *other_offset + block.padded().len() as u64;
+                assert!(is_disjoint, "{file} at {offset} is written again before the old write came back");
             }
         }
-        self.asked.push((token, Ask::Write { file, offset, block }));
+        self.in_flight.push((token, DiskRequest::Write { file, offset, block }));
     }
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
-        self.asked.push((token, Ask::Read { file, offset, len }));
+        self.in_flight.push((token, DiskRequest::Read { file, offset, len }));
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        self.asked.push((token, Ask::Create { file, len }));
+        self.in_flight.push((token, DiskRequest::Create { file, len }));
     }
 
-    fn end(&mut self, token: u64, file: File, len: u64) {
-        self.asked.push((token, Ask::End { file, len }));
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
+        self.in_flight.push((token, DiskRequest::Truncate { file, len }));
     }
 
-    fn release(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
+    fn punch_holes(&mut self, _: u64, _: File, _: Vec<std::ops::Range<u64>>) {
         unreachable!("the users of this disk write no page files");
     }
 
     fn remove(&mut self, token: u64, file: File) {
-        self.asked.push((token, Ask::Remove { file }));
+        self.in_flight.push((token, DiskRequest::Remove { file }));
     }
 }
 
-impl Media for TestDisk {
+impl BlockingDisk for TestDisk {
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
         Ok(self.files.iter().map(|(file, bytes)| (*file, bytes.len() as u64)).collect())
     }
 
-    fn read(&mut self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault> {
-        let from =
-            self.files.get(&file).and_then(|bytes| bytes.get(offset as usize..offset as usize + into.len()));
-        let from = from.ok_or_else(|| TestDisk::fault("read", file, offset, "beyond the end"))?;
-        into.copy_from_slice(from);
-        self.read += into.len() as u64;
+    fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        let source =
+            self.files.get(&file).and_then(|bytes| bytes.get(offset as usize..offset as usize + buf.len()));
+        let source = source.ok_or_else(|| TestDisk::fault("read", file, offset, "beyond the end"))?;
+        buf.copy_from_slice(source);
+        self.bytes_read += buf.len() as u64;
         Ok(())
     }
 
@@ -207,21 +210,21 @@ impl Media for TestDisk {
         self.writes += 1;
         match &mut self.writes_left {
             Some(0) => return Err(TestDisk::fault("write", file, offset, "the power is gone")),
-            Some(left) => {
-                *left -= 1;
-                if *left == 0 {
+            Some(remaining) => {
+                *remaining -= 1;
+                if *remaining == 0 {
                     // The last write tears: only its odd sectors are written.
-                    for (nth, sector) in
-                        block.padded().chunks(SECTOR).enumerate().filter(|(nth, _)| nth % 2 == 1)
+                    for (index, sector) in
+                        block.padded().chunks(SECTOR).enumerate().filter(|(index, _)| index % 2 == 1)
                     {
-                        self.put(file, offset + (nth * SECTOR) as u64, sector);
+                        self.write_at(file, offset + (index * SECTOR) as u64, sector);
                     }
                     return Err(TestDisk::fault("write", file, offset, "the power is gone"));
                 }
             }
             None => {}
         }
-        self.put(file, offset, block.padded());
+        self.write_at(file, offset, block.padded());
         Ok(())
     }
 
@@ -229,7 +232,7 @@ impl Media for TestDisk {
         if self.read_only {
             return Err(TestDisk::fault("create", file, 0, "read-only file system"));
         }
-        if !self.has_room(len) {
+        if !self.has_space(len) {
             return Err(TestDisk::fault("create", file, 0, "no space left on device"));
         }
         self.files.insert(file, vec![0; len as usize]);

@@ -1,29 +1,30 @@
-//! Sends a sample of the clients' reads to etcd, at the revision at which this node has answered them, and compares the answers.
-//! The counts and the newest differences go into the log, so they survive restarts and changes of the leader.
+//! Repeats a sample of client reads on etcd, at the revision at which this node served them, and compares the responses. The
+//! counts and the latest mismatches are written to the log, so they survive restarts and leader changes.
 
 use std::collections::VecDeque;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_realms::kv::source::{Comparison, Move};
-use quorate_wire::protobuf::{fields, number_in, put_number, within};
+use quorate_realms::kv::move_state::{Comparison, MoveOp};
+use quorate_wire::protobuf::{bytes_field, fields, number_in, put_number};
 use serde_json::{Value, json};
 
-use crate::hub::{Hub, ms};
-use crate::old::{RANGE, revision_in};
-use crate::translate::{record, repeated};
+use crate::shared::{Shared, ms};
+use crate::source::{RANGE, header_revision};
+use crate::translate::{decode_record, repeated_field};
 
-/// The limits on samples that wait. Further ones are skipped, so the comparison never burdens etcd with more than one read.
+/// The limits of the sample queue. Excess samples are skipped, because the comparison sends etcd only one read at a time.
 const SAMPLES_MAX: usize = 256;
 const BYTES_MAX: usize = 16 << 20;
 /// How long a sample waits for etcd to reach its revision.
 const WAIT_MAX: Nanos = ms(5000);
-/// The number of bytes of a key or a value that a difference shows.
-const SHOWN_MAX: usize = 256;
+/// The maximum number of bytes of a key or value in a mismatch report.
+const PREVIEW_BYTES_MAX: usize = 256;
 
 #[derive(Default)]
 pub struct Samples {
-    waiting: VecDeque<(Nanos, Vec<u8>, Vec<u8>)>,
+    /// The enqueue time, the request and the local response of each sample.
+    queue: VecDeque<(Nanos, Vec<u8>, Vec<u8>)>,
     bytes: usize,
     /// The results that are not in the log yet.
     results: Comparison,
@@ -31,98 +32,109 @@ pub struct Samples {
 
 impl Samples {
     pub fn add(&mut self, now: Nanos, request: Vec<u8>, response: Vec<u8>) {
-        if self.waiting.len() >= SAMPLES_MAX || self.bytes >= BYTES_MAX {
+        if self.queue.len() >= SAMPLES_MAX || self.bytes >= BYTES_MAX {
             self.results.skipped += 1;
             return;
         }
         self.bytes += request.len() + response.len();
-        self.waiting.push_back((now, request, response));
+        self.queue.push_back((now, request, response));
     }
 }
 
-pub async fn run(hub: &Hub) {
+pub async fn run(shared: &Shared) {
     let compare = async {
         loop {
-            let (since, request, ours) = hub.find(|| hub.samples.borrow_mut().waiting.pop_front()).await;
-            let theirs = ask(hub, since, &request, revision_in(&ours)).await;
-            let samples = &mut *hub.samples.borrow_mut();
-            samples.bytes -= request.len() + ours.len();
-            let Some(theirs) = theirs else {
+            let (queued_at, request, local) =
+                shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
+            let remote = read_from_source(shared, queued_at, &request, header_revision(&local)).await;
+            let samples = &mut *shared.samples.borrow_mut();
+            samples.bytes -= request.len() + local.len();
+            let Some(remote) = remote else {
                 samples.results.skipped += 1;
                 continue;
             };
             samples.results.reads += 1;
-            if let Some(mut difference) = difference(&request, &ours, &theirs) {
-                difference["wall_ms"] = hub.wall_ms.get().into();
-                samples.results.differing += 1;
+            if let Some(mut mismatch) = find_mismatch(&request, &local, &remote) {
+                mismatch["wall_ms"] = shared.wall_ms.get().into();
+                samples.results.mismatches += 1;
                 samples.results.differences.truncate(4);
-                samples.results.differences.push(difference.to_string());
+                samples.results.differences.push(mismatch.to_string());
             }
         }
     };
-    let record = async {
+    let record_results = async {
         loop {
-            hub.until(|| hub.samples.borrow().results != Comparison::default()).await;
-            hub.sleep(ms(2000)).await;
-            let results = std::mem::take(&mut hub.samples.borrow_mut().results);
-            hub.propose_blindly(&Move::Compared(results));
+            shared.wait_until(|| shared.samples.borrow().results != Comparison::default()).await;
+            shared.sleep(ms(2000)).await;
+            let results = std::mem::take(&mut shared.samples.borrow_mut().results);
+            shared.propose_detached(&MoveOp::Compared(results));
         }
     };
-    or(compare, record).await;
+    or(compare, record_results).await;
 }
 
-/// etcd's answer to the request at this revision, unless the request names one itself.
-async fn ask(hub: &Hub, since: Nanos, request: &[u8], revision: u64) -> Option<Vec<u8>> {
+/// Returns etcd's response to `request`. Reads at `revision`, unless the request specifies its own revision.
+async fn read_from_source(
+    shared: &Shared,
+    queued_at: Nanos,
+    request: &[u8],
+    revision: u64,
+) -> Option<Vec<u8>> {
     let mut request = request.to_vec();
-    // The last value of a field counts.
+    // Field 4 is the revision. In protobuf, the last occurrence of a field wins.
     if fields(&request)
         .filter(|(field, _)| *field == 4)
         .last()
-        .is_none_or(|(_, named)| named.number() as i64 <= 0)
+        .is_none_or(|(_, value)| value.number() as i64 <= 0)
     {
         put_number(&mut request, 4, revision);
     }
-    put_number(&mut request, 7, 1); // Serializable: the revision decides what is read.
-    while hub.now().since(since) < WAIT_MAX {
-        match hub.call(hub.best().ok()?, RANGE, &request).await {
-            Err(failure) if failure.says("future revision") => hub.sleep(ms(20)).await,
+    put_number(&mut request, 7, 1); // A serializable read is enough, because the revision is fixed.
+    while shared.now().since(queued_at) < WAIT_MAX {
+        match shared.call(shared.best_member().ok()?, RANGE, &request).await {
+            Err(failure) if failure.contains("future revision") => shared.sleep(ms(20)).await,
             result => return result.ok(),
         }
     }
     None
 }
 
-fn shown(bytes: &[u8]) -> String {
-    bytes[..bytes.len().min(SHOWN_MAX)].escape_ascii().to_string()
+fn preview(bytes: &[u8]) -> String {
+    bytes[..bytes.len().min(PREVIEW_BYTES_MAX)].escape_ascii().to_string()
 }
 
 /// Describes the first difference between two `RangeResponse`s.
-fn difference(request: &[u8], ours: &[u8], theirs: &[u8]) -> Option<Value> {
-    let [own, other] = [ours, theirs].map(|response| repeated(response, 2).map(record).collect::<Vec<_>>());
+fn find_mismatch(request: &[u8], local: &[u8], remote: &[u8]) -> Option<Value> {
+    let [local_kvs, remote_kvs] =
+        [local, remote].map(|response| repeated_field(response, 2).map(decode_record).collect::<Vec<_>>());
     let totals = |response| (number_in(response, 3), number_in(response, 4));
-    if own == other && totals(ours) == totals(theirs) {
+    if local_kvs == remote_kvs && totals(local) == totals(remote) {
         return None;
     }
-    let at = own.iter().zip(&other).take_while(|(own, other)| own == other).count();
-    let answer = |response, records: &[quorate_realms::kv::ops::Record<'_>]| {
-        let record = records.get(at).map(|record| {
+    let index = local_kvs
+        .iter()
+        .zip(&remote_kvs)
+        .take_while(|(local_kvs, remote_kvs)| local_kvs == remote_kvs)
+        .count();
+    let describe = |response, records: &[quorate_realms::kv::ops::Record<'_>]| {
+        let record = records.get(index).map(|record| {
             json!({
-                "key": shown(record.key),
-                "value": shown(record.value),
-                "create_revision": record.create,
-                "mod_revision": record.modified,
+                "key": preview(record.key),
+                "value": preview(record.value),
+                "create_revision": record.create_revision,
+                "mod_revision": record.mod_revision,
                 "version": record.version,
                 "lease": format!("{:x}", record.lease),
             })
         });
         let (more, count) = totals(response);
-        json!({ "revision": revision_in(response), "count": count, "more": more != 0, "record": record })
+        json!({ "revision": header_revision(response), "count": count, "more": more != 0, "record": record })
     };
     Some(json!({
-        "key": shown(within(request, 1)),
-        "end": shown(within(request, 2)),
-        "quorate": answer(ours, &own),
-        "etcd": answer(theirs, &other),
+        "key": preview(bytes_field(request, 1)),
+        "end": preview(bytes_field(request, 2)),
+        "quorate": describe(local, &local_kvs),
+        "etcd": describe(remote, &remote_kvs),
     }))
 }
 
@@ -131,10 +143,10 @@ mod tests {
     use quorate_wire::protobuf::{put_bytes, put_message};
 
     use super::*;
-    use crate::old::message;
+    use crate::source::build_message;
 
     fn response(revision: u64, values: &[&str]) -> Vec<u8> {
-        message(|out| {
+        build_message(|out| {
             put_message(out, 1, |out| put_number(out, 3, revision));
             for (key, value) in (b'a'..).zip(values) {
                 put_message(out, 2, |out| {
@@ -147,12 +159,19 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_names_the_key_both_answers_and_both_revisions() {
-        let (request, ours) = (message(|out| put_bytes(out, 1, b"a")), response(7, &["same", "new"]));
-        assert_eq!(difference(&request, &ours, &response(9, &["same", "new"])), None, "etcd may be further");
-        let found = difference(&request, &ours, &response(9, &["same", "old"])).unwrap();
-        let side = |name: &str| (found[name]["revision"].as_u64(), found[name]["record"]["value"].as_str());
+    fn a_mismatch_shows_the_key_both_responses_and_both_revisions() {
+        let (request, local) = (build_message(|out| put_bytes(out, 1, b"a")), response(7, &["same", "new"]));
+        assert_eq!(
+            find_mismatch(&request, &local, &response(9, &["same", "new"])),
+            None,
+            "etcd may be further"
+        );
+        let mismatch = find_mismatch(&request, &local, &response(9, &["same", "old"])).unwrap();
+        let side =
+            |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
         assert_eq!([side("quorate"), side("etcd")], [(Some(7), Some("new")), (Some(9), Some("old"))]);
-        assert!(difference(&request, &ours, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null());
+        assert!(
+            find_mismatch(&request, &local, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null()
+        );
     }
 }

@@ -1,31 +1,31 @@
-//! Names the old system.
+//! The configuration of the source cluster.
 
 use quorate_base::Member;
-use quorate_base::keys::{BadConfig, bad};
+use quorate_base::keys::{ConfigError, config_error};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Server {
-    /// `HOST:PORT`.
+pub struct Endpoint {
+    /// The address as `HOST:PORT`.
     pub address: String,
     pub is_tls: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Config {
-    pub servers: Vec<Server>,
+    pub servers: Vec<Endpoint>,
 }
 
-impl Server {
-    /// Parses a client URL. Without a scheme, `is_tls` decides.
-    pub fn parse(url: &str, is_tls: bool) -> Result<Server, String> {
+impl Endpoint {
+    /// Parses a client URL. `is_tls` is the default for a URL without a scheme.
+    pub fn parse(url: &str, is_tls: bool) -> Result<Endpoint, String> {
         let (is_tls, address) = match url.trim().trim_end_matches('/').split_once("://") {
             Some(("http", address)) => (false, address),
             Some(("https", address)) => (true, address),
             Some(_) => (false, ""),
             None => (is_tls, url.trim()),
         };
-        match Member::can_be_at(address) {
-            true => Ok(Server { address: address.to_owned(), is_tls }),
+        match Member::is_valid_address(address) {
+            true => Ok(Endpoint { address: address.to_owned(), is_tls }),
             false => Err(format!("{url:?} is not a client URL such as http://10.0.0.1:2379")),
         }
     }
@@ -36,25 +36,29 @@ impl Server {
 }
 
 impl Config {
-    /// Checks the keys `move-from` and `move-servers`. `has_tls`: the key `move-tls-ca` is given.
-    pub fn new(from: Option<&str>, servers: &[String], has_tls: bool) -> Result<Option<Config>, BadConfig> {
-        match (from, servers) {
+    /// Validates the configuration keys `move-from` and `move-servers`. `has_tls` is true if `move-tls-ca` is set.
+    pub fn new(
+        source_kind: Option<&str>,
+        servers: &[String],
+        has_tls: bool,
+    ) -> Result<Option<Config>, ConfigError> {
+        match (source_kind, servers) {
             (None, []) => return Ok(None),
             (Some("etcd"), []) => {
-                return Err(bad("move-servers", "name the client URLs of all etcd members"));
+                return Err(config_error("move-servers", "name the client URLs of all etcd members"));
             }
             (Some("etcd"), _) => {}
             _ => {
-                return Err(bad(
+                return Err(config_error(
                     "move-from",
                     "only \"etcd\" can be followed; for other systems use `quorate import`",
                 ));
             }
         }
-        let servers: Result<Vec<_>, _> = servers.iter().map(|url| Server::parse(url, has_tls)).collect();
-        let servers = servers.map_err(|why| bad("move-servers", why))?;
+        let servers: Result<Vec<_>, _> = servers.iter().map(|url| Endpoint::parse(url, has_tls)).collect();
+        let servers = servers.map_err(|error| config_error("move-servers", error))?;
         if !has_tls && servers.iter().any(|server| server.is_tls) {
-            return Err(bad(
+            return Err(config_error(
                 "move-tls-ca",
                 "name the authority of etcd's certificates, because a URL uses https",
             ));

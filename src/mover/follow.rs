@@ -1,16 +1,17 @@
-//! Follows etcd: its changes by one watch on all keys, and everything else by asking.
+//! Keeps the local copy current while etcd is the primary. One watch on all keys delivers the changes. Leases, compactions and
+//! users are polled.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_realms::kv::Past;
-use quorate_realms::kv::source::{Move, Phase};
-use quorate_wire::protobuf::{number_in, within};
+use quorate_realms::kv::KeyChange;
+use quorate_realms::kv::move_state::{MoveOp, Phase};
+use quorate_wire::protobuf::{bytes_field, number_in};
 
-use crate::hub::{Hub, Result, ms};
-use crate::load::{self, Batch};
-use crate::old::{PATIENCE, PROBE, RANGE, probe};
-use crate::translate::{event, repeated};
+use crate::load::{self, ChangeBatcher};
+use crate::shared::{Result, Shared, ms};
+use crate::source::{CALL_TIMEOUT, PROBE_KEY, RANGE, probe_request};
+use crate::translate::{decode_event, repeated_field};
 use crate::{fence, leases};
 
 /// The fields of a `WatchResponse`.
@@ -21,191 +22,207 @@ const REASON: u64 = 6;
 const FRAGMENT: u64 = 7;
 const EVENTS: u64 = 11;
 
-/// A watch that is behind and brings nothing for this long is opened anew.
+/// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_MAX: Nanos = ms(3000);
 
-pub async fn run(hub: &Hub) {
-    let changes = hub.repeat("following", ms(0), async || {
-        let member = hub.find(|| hub.best().ok()).await;
-        let result = or(watch(hub, member), notice_stall(hub, member)).await;
-        hub.work.borrow_mut().watching = None;
+pub async fn run(shared: &Shared) {
+    let changes = shared.run_periodically("following", ms(0), async || {
+        let member = shared.wait_for(|| shared.best_member().ok()).await;
+        let result = or(watch(shared, member), detect_stall(shared, member)).await;
+        shared.leader.borrow_mut().watch_member = None;
         result
     });
-    let lag = hub.repeat("reading etcd's revision", ms(200), async || measure_lag(hub).await);
-    let chores = hub.repeat("copying leases", ms(1000), async || {
-        let (member, begin) = (hub.best()?, hub.now());
-        let held = hub.chores.take(hub).await;
-        leases::copy(hub, member).await?;
-        drop(held);
-        // A list of very many leases must not keep etcd busy.
-        hub.sleep(Nanos(hub.now().since(begin).0.min(PATIENCE.0) * 10)).await;
+    let lag = shared.run_periodically("reading etcd's revision", ms(200), async || measure_lag(shared).await);
+    let lease_copy = shared.run_periodically("copying leases", ms(1000), async || {
+        let (member, start) = (shared.best_member()?, shared.now());
+        let guard = shared.copy_lock.lock(shared).await;
+        leases::copy(shared, member).await?;
+        drop(guard);
+        // Back off in proportion to the time taken, so that listing many leases does not keep etcd busy.
+        shared.sleep(Nanos(shared.now().since(start).0.min(CALL_TIMEOUT.0) * 10)).await;
         Ok(())
     });
-    let compaction = hub.repeat("copying compactions", ms(500), async || {
-        let _held = hub.chores.take(hub).await;
-        copy_compaction(hub, hub.best()?).await
+    let compaction = shared.run_periodically("copying compactions", ms(500), async || {
+        let _guard = shared.copy_lock.lock(shared).await;
+        copy_compaction(shared, shared.best_member()?).await
     });
-    let users = hub.repeat("copying users", ms(1000), async || {
-        let member = hub.best()?;
-        if !hub.source().is_sealed
-            && !has_same_users(hub, member).await?
-            && hub.source().phase == Phase::Following
+    let users = shared.run_periodically("copying users", ms(1000), async || {
+        let member = shared.best_member()?;
+        if !shared.move_state().is_sealed
+            && !has_same_users(shared, member).await?
+            && shared.move_state().phase == Phase::Following
         {
-            load::copy_users(hub, member).await?;
+            load::copy_users(shared, member).await?;
         }
         Ok(())
     });
-    let alarms = hub.repeat("lifting the fence", ms(1000), async || {
-        let over = hub.source().fences.saturating_sub(u64::from(hub.source().phase != Phase::Following));
-        fence::lift(hub, hub.best()?, over).await
+    let alarms = shared.run_periodically("lifting the fence", ms(1000), async || {
+        let last_finished = shared
+            .move_state()
+            .fences
+            .saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
+        fence::lift(shared, shared.best_member()?, last_finished).await
     });
-    let seal = hub.repeat("removing the seal", ms(1000), async || {
-        let _held = hub.chores.take(hub).await;
-        fence::unseal(hub).await
+    let seal = shared.run_periodically("removing the seal", ms(1000), async || {
+        let _guard = shared.copy_lock.lock(shared).await;
+        fence::unseal(shared).await
     });
-    or(or(changes, lag), or(or(chores, compaction), or(users, or(alarms, seal)))).await;
+    or(or(changes, lag), or(or(lease_copy, compaction), or(users, or(alarms, seal)))).await;
 }
 
 /// Applies etcd's events until the watch fails.
-async fn watch(hub: &Hub, member: usize) -> Result<()> {
+async fn watch(shared: &Shared, member: usize) -> Result<()> {
     // etcd may have been restored from a backup since the last watch.
-    hub.work.borrow_mut().doubts += 1;
-    let (revision, _) = (hub.commit(&Move::Doubt).await?.revision, hub.revision(member).await?);
+    shared.leader.borrow_mut().restart_count += 1;
+    let (revision, _) =
+        (shared.commit(&MoveOp::ClearVerification).await?.revision, shared.source_revision(member).await?);
     // The position of the last proposed command: a complete revision, and the number of changes beyond it.
-    let mut after = (revision, hub.source().partial);
-    hub.work.borrow_mut().resumed_at = revision + u64::from(after.1 > 0);
-    let (call, applied) = (hub.watch(member, (&[0], &[0]), revision + 1), after.1);
-    // The revision and the number of the next event, if it continues a revision.
-    let (mut batch, mut next, mut complete) = (Batch::default(), (revision + 1, 0), revision);
-    let mut command = |complete: u64, partial: u32| {
-        let after = std::mem::replace(&mut after, (complete, partial));
-        move |changes| Move::Follow { after, changes, complete }
+    let mut position = (revision, shared.move_state().partial_changes);
+    shared.leader.borrow_mut().resume_revision = revision + u64::from(position.1 > 0);
+    let (call, applied_changes) = (shared.watch(member, (&[0], &[0]), revision + 1), position.1);
+    // `next` is the expected position of the next event: its revision and its index within that revision.
+    let (mut batch, mut next_position, mut complete_revision) =
+        (ChangeBatcher::default(), (revision + 1, 0), revision);
+    let mut make_command = |complete_revision: u64, partial_changes: u32| {
+        let position = std::mem::replace(&mut position, (complete_revision, partial_changes));
+        move |changes| MoveOp::Follow { after: position, changes, complete_revision }
     };
     loop {
-        let failed = async {
-            batch.settle(0).await?;
+        let proposal_failure = async {
+            batch.wait_for_pending(0).await?;
             std::future::pending().await
         };
-        let response = or(async { Ok::<_, String>(hub.find(|| call.next()).await?) }, failed).await?;
+        let response =
+            or(async { Ok::<_, String>(shared.wait_for(|| call.next_message()).await?) }, proposal_failure)
+                .await?;
         let response = response.ok_or_else(|| format!("{} has ended the watch", call.url))?;
         if number_in(&response, COMPACTED) != 0 {
             tracing::warn!(
                 "move: etcd has compacted revision {} before it was copied, so it is loaded again",
-                complete + 1
+                complete_revision + 1
             );
-            let cluster = hub.source().cluster;
-            return hub.commit(&Move::Start { cluster }).await.map(drop);
+            let cluster = shared.move_state().cluster_id;
+            return shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop);
         }
         if number_in(&response, CANCELED) != 0 {
             return Err(format!(
                 "{} has cancelled the watch: {}",
                 call.url,
-                within(&response, REASON).escape_ascii()
+                bytes_field(&response, REASON).escape_ascii()
             ));
         }
         if number_in(&response, CREATED) != 0 {
-            hub.work.borrow_mut().watching = Some(member);
-            hub.is_well("following");
+            shared.leader.borrow_mut().watch_member = Some(member);
+            shared.clear_error("following");
         }
-        for record in repeated(&response, EVENTS).map(event) {
-            if record.modified == next.0 + 1 && next.1 > 0 {
-                (complete, next) = (next.0, (record.modified, 0));
+        for record in repeated_field(&response, EVENTS).map(decode_event) {
+            if record.mod_revision == next_position.0 + 1 && next_position.1 > 0 {
+                (complete_revision, next_position) = (next_position.0, (record.mod_revision, 0));
             }
-            if planted::is(Bug::FollowOverGap) && record.modified > next.0 {
-                next.0 = record.modified;
+            if planted::is(Bug::FollowOverGap) && record.mod_revision > next_position.0 {
+                next_position.0 = record.mod_revision;
             }
-            if record.modified != next.0 {
-                return Err(format!("{} sent revision {} after {complete}", call.url, record.modified));
+            if record.mod_revision != next_position.0 {
+                return Err(format!(
+                    "{} sent revision {} after {complete_revision}",
+                    call.url, record.mod_revision
+                ));
             }
-            let past = Past::of((record.modified, next.1), record);
-            if next.0 > revision + 1 || next.1 >= applied {
-                if batch.is_full_for(&past)? {
-                    batch.propose(hub, command(complete, next.1)).await?;
+            let change = KeyChange::new((record.mod_revision, next_position.1), record);
+            // The watch restarts at the beginning of a revision, so skip the changes that the copy already has.
+            if next_position.0 > revision + 1 || next_position.1 >= applied_changes {
+                if batch.is_full_for(&change)? {
+                    batch.propose(shared, make_command(complete_revision, next_position.1)).await?;
                 }
-                batch.push(&past);
+                batch.push(&change);
             }
-            next.1 += 1;
+            next_position.1 += 1;
         }
-        if number_in(&response, FRAGMENT) == 0 && next.1 > 0 {
-            (complete, next) = (next.0, (next.0 + 1, 0));
+        if number_in(&response, FRAGMENT) == 0 && next_position.1 > 0 {
+            (complete_revision, next_position) = (next_position.0, (next_position.0 + 1, 0));
         }
-        if !call.has_message() && !batch.is_empty() && next.1 == 0 {
-            batch.propose(hub, command(complete, 0)).await?;
+        if !call.has_message() && !batch.is_empty() && next_position.1 == 0 {
+            batch.propose(shared, make_command(complete_revision, 0)).await?;
         }
     }
 }
 
-/// Fails when the copy is behind and does not advance, or when the member stops answering.
-async fn notice_stall(hub: &Hub, member: usize) -> Result<()> {
-    let position = || (hub.view().revision, hub.view().source.partial);
+/// Fails when the copy lags and makes no progress, or when the member stops responding.
+async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
+    let position = || (shared.view().revision, shared.view().move_state.partial_changes);
     let stalled = async {
         loop {
-            let (before, begin) = (position(), hub.now());
-            hub.sleep(STALL_MAX).await;
-            if position() == before && hub.work.borrow().lags_since.is_some_and(|since| since <= begin) {
+            let (old_position, start) = (position(), shared.now());
+            shared.sleep(STALL_MAX).await;
+            if position() == old_position
+                && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start)
+            {
                 return Err("the watch has brought no changes, although etcd is ahead".to_owned());
             }
         }
     };
-    let lost = async {
-        hub.until(|| hub.usable().all(|other| other != member)).await;
-        Err(format!("{} does not answer, or has no leader", hub.config.servers[member].url()))
+    let member_lost = async {
+        shared.wait_until(|| shared.usable_members().all(|other| other != member)).await;
+        Err(format!("{} does not answer, or has no leader", shared.config.servers[member].url()))
     };
-    or(stalled, lost).await
+    or(stalled, member_lost).await
 }
 
 /// Measures how long the copy needs to reach etcd's current revision.
-async fn measure_lag(hub: &Hub) -> Result<()> {
-    let own = hub.view().revision;
-    let revision = async { Ok::<_, String>(hub.revision(hub.best()?).await?) }.await;
-    let revision = revision.inspect_err(|_| hub.work.borrow_mut().lag = None)?;
-    if revision < own {
+async fn measure_lag(shared: &Shared) -> Result<()> {
+    let local_revision = shared.view().revision;
+    let revision = async { Ok::<_, String>(shared.source_revision(shared.best_member()?).await?) }.await;
+    let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
+    if revision < local_revision {
         let failure = Some(format!(
             "etcd is at revision {revision}, behind its copy: it has lost data or was restored"
         ));
-        hub.commit(&Move::Proved { revision: own, failure }).await?;
+        shared.commit(&MoveOp::Verified { revision: local_revision, failure }).await?;
     }
-    hub.time_lag(|| hub.view().revision >= revision).await;
+    shared.record_lag(|| shared.view().revision >= revision).await;
     Ok(())
 }
 
-impl Hub {
-    /// Records the time until the follower, whichever system that is, has caught up.
-    pub async fn time_lag(&self, has_caught_up: impl FnMut() -> bool) {
-        let begin = self.now();
-        self.work.borrow_mut().lags_since = Some(begin);
-        self.until(has_caught_up).await;
-        let work = &mut *self.work.borrow_mut();
-        (work.lag, work.lags_since) = (Some(self.now().since(begin)), None);
+impl Shared {
+    /// Measures and records the time until the secondary, which may be either cluster, has caught up.
+    pub async fn record_lag(&self, has_caught_up: impl FnMut() -> bool) {
+        let start = self.now();
+        self.leader.borrow_mut().lagging_since = Some(start);
+        self.wait_until(has_caught_up).await;
+        let leader = &mut *self.leader.borrow_mut();
+        (leader.lag, leader.lagging_since) = (Some(self.now().since(start)), None);
     }
 }
 
-/// Compacts the copy to etcd's compaction revision. Compactions are not events, but a watch below one names it.
-pub async fn copy_compaction(hub: &Hub, member: usize) -> Result<()> {
-    let known = hub.view().compacted.max(1);
-    match hub.call(member, RANGE, &probe(known)).await {
+/// Compacts the copy to etcd's compaction revision. Compactions produce no events, but etcd reports the revision to a watch that
+/// starts below it.
+pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
+    let compact_revision = shared.view().compacted.max(1);
+    match shared.call(member, RANGE, &probe_request(compact_revision)).await {
         Err(failure) if failure.is_compacted() => {}
-        Err(failure) if failure.says("future revision") => return Ok(()), // etcd follows, and lags.
+        Err(failure) if failure.contains("future revision") => return Ok(()), // etcd is the secondary and lags.
         result => return Ok(result.map(drop)?),
     }
-    let call = hub.watch(member, (PROBE, &[]), known);
-    while let Some(response) = hub.next(&call, PATIENCE).await? {
+    let call = shared.watch(member, (PROBE_KEY, &[]), compact_revision);
+    while let Some(response) = shared.next_message(&call, CALL_TIMEOUT).await? {
         let revision = number_in(&response, COMPACTED);
         if revision > 0 {
-            hub.within(PATIENCE, hub.until(|| hub.view().revision >= revision))
+            shared
+                .timeout(CALL_TIMEOUT, shared.wait_until(|| shared.view().revision >= revision))
                 .await
                 .ok_or("the copy is behind")?;
-            hub.commit(&Move::Compact { revision }).await?;
-            hub.until(|| hub.view().compacted >= revision).await;
+            shared.commit(&MoveOp::Compact { revision }).await?;
+            shared.wait_until(|| shared.view().compacted >= revision).await;
             return Ok(());
         }
     }
     Err(format!("{} has not named its compaction revision", call.url))
 }
 
-/// Users do not matter while authentication is off on both sides. The seal changes their revision then.
-pub async fn has_same_users(hub: &Hub, member: usize) -> Result<bool> {
-    let (is_on, revision) = hub.auth_status(member).await?;
-    let view = hub.view();
-    Ok(is_on == view.has_users && (!is_on || revision == view.auth_revision))
+/// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because the
+/// seal changes it.
+pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
+    let (is_enabled, revision) = shared.auth_status(member).await?;
+    let view = shared.view();
+    Ok(is_enabled == view.is_auth_enabled && (!is_enabled || revision == view.auth_revision))
 }

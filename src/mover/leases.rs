@@ -1,113 +1,119 @@
-//! Leases during a move. They are not events, so the mover lists them. While this cluster leads it also keeps them alive on etcd:
-//! an expiry there would create a revision of its own.
+//! Lease handling during a move. Leases produce no watch events, so the mover polls their list. While this cluster is the
+//! primary, the mover also keeps them alive on etcd, because an expiry there would create a conflicting revision.
 
 use std::collections::BTreeSet;
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_realms::kv::Picture;
+use quorate_realms::kv::ReadView;
+use quorate_realms::kv::move_state::MoveOp;
 use quorate_realms::kv::ops::{Grant, Op};
-use quorate_realms::kv::source::Move;
 use quorate_wire::protobuf::{number_in, put_number};
 
-use crate::hub::{Hub, Result, all, ms};
-use crate::old::{KEEP_ALIVE, LEASES, PATIENCE, TIME_TO_LIVE, message};
-use crate::translate::{leases_in, request};
+use crate::shared::{Result, Shared, join_all, ms};
+use crate::source::{CALL_TIMEOUT, KEEP_ALIVE, LEASES, TIME_TO_LIVE, build_message};
+use crate::translate::{encode_request, lease_ids};
 
-/// The number of calls under way at once, and of leases in one command or on one keep-alive stream.
+/// The maximum number of lease calls in flight.
 const CALLS_MAX: usize = 128;
-const COMMAND_MAX: usize = 500;
-const STREAM_MAX: usize = 128;
+const LEASES_PER_COMMAND: usize = 500;
+const LEASES_PER_STREAM: usize = 128;
 const STREAMS_MAX: usize = 16;
-/// The TTL for a lease that has ended on one side, while the other side still needs it for its keys.
+/// The TTL for a lease that has ended in one cluster while keys in the other cluster still need it.
 const ENDED_TTL_S: u64 = 60;
 
-fn naming(lease: u64) -> Vec<u8> {
-    message(|out| put_number(out, 1, lease))
+fn lease_request(lease: u64) -> Vec<u8> {
+    build_message(|out| put_number(out, 1, lease))
 }
 
-/// The leases that this member has.
-pub async fn list(hub: &Hub, member: usize) -> Result<BTreeSet<u64>> {
-    Ok(leases_in(&hub.call(member, LEASES, &[]).await?).collect())
+/// Lists the lease ids on an etcd member.
+pub async fn list(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
+    Ok(lease_ids(&shared.call(member, LEASES, &[]).await?).collect())
 }
 
 /// Sets the TTLs of leases in the copy. A TTL of 0 removes a lease.
-pub async fn commit(hub: &Hub, leases: &[(u64, u64)]) -> Result<()> {
-    for part in leases.chunks(COMMAND_MAX) {
-        hub.commit(&Move::Leases(part.to_vec())).await?;
+pub async fn commit(shared: &Shared, leases: &[(u64, u64)]) -> Result<()> {
+    for chunk in leases.chunks(LEASES_PER_COMMAND) {
+        shared.commit(&MoveOp::SetLeases(chunk.to_vec())).await?;
     }
     Ok(())
 }
 
-/// Makes the copy's leases equal to this member's, and returns them. The caller must hold `Hub::chores`.
-pub async fn copy(hub: &Hub, member: usize) -> Result<BTreeSet<u64>> {
-    let known = hub.work.borrow_mut().copied.take();
-    let known = match known {
-        Some(known) => known,
+/// Copies the leases of an etcd member to the local copy, and returns their ids. The caller must hold `Shared::copy_lock`.
+pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
+    let local_leases = shared.leader.borrow_mut().copied_leases.take();
+    let local_leases = match local_leases {
+        Some(local_leases) => local_leases,
         None => {
-            hub.commit(&Move::Look).await?; // Commands of an attempt that has failed may still be under way.
-            hub.picture().await?.leases().map(|(lease, _)| lease).collect()
+            shared.commit(&MoveOp::GetState).await?; // Wait for any commands of a failed attempt that are still in flight.
+            shared.read_view().await?.leases().map(|(lease, _)| lease).collect()
         }
     };
-    let mut listed = list(hub, member).await?;
-    let mut changes: Vec<(u64, u64)> = known.difference(&listed).map(|lease| (*lease, 0)).collect();
-    for part in listed.difference(&known).copied().collect::<Vec<_>>().chunks(CALLS_MAX) {
-        let ask = async |lease: &u64| hub.call(member, TIME_TO_LIVE, &naming(*lease)).await;
-        for (lease, response) in part.iter().zip(all(part.iter().map(ask)).await) {
+    let mut etcd_leases = list(shared, member).await?;
+    let mut changes: Vec<(u64, u64)> =
+        local_leases.difference(&etcd_leases).map(|lease| (*lease, 0)).collect();
+    for chunk in etcd_leases.difference(&local_leases).copied().collect::<Vec<_>>().chunks(CALLS_MAX) {
+        let fetch_ttl = async |lease: &u64| shared.call(member, TIME_TO_LIVE, &lease_request(*lease)).await;
+        for (lease, response) in chunk.iter().zip(join_all(chunk.iter().map(fetch_ttl)).await) {
             match number_in(&response?, 4) {
-                0 => _ = listed.remove(lease), // It has ended meanwhile.
+                0 => _ = etcd_leases.remove(lease), // The lease has ended since it was listed.
                 ttl_s => changes.push((*lease, ttl_s)),
             }
         }
     }
-    commit(hub, &changes).await?;
-    hub.work.borrow_mut().copied = Some(listed.clone());
-    Ok(listed)
+    commit(shared, &changes).await?;
+    shared.leader.borrow_mut().copied_leases = Some(etcd_leases.clone());
+    Ok(etcd_leases)
 }
 
-/// Gives every key of the copy its lease, when following ends without a fence. Otherwise such a key would never expire.
-pub async fn complete(hub: &Hub) -> Result<()> {
-    if let Ok(member) = hub.best() {
-        let _ = copy(hub, member).await; // The move must be able to end without etcd.
+/// Creates the leases that keys of the copy refer to but the copy lacks, because those keys would never expire. Needed when the
+/// move ends without a fence.
+pub async fn create_missing(shared: &Shared) -> Result<()> {
+    if let Ok(member) = shared.best_member() {
+        let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.
     }
-    let picture = hub.picture().await?;
-    let attached = std::iter::successors(picture.next_attached(0), |lease| picture.next_attached(*lease));
-    let missing = attached.filter(|lease| !picture.has_lease(*lease)).map(|lease| (lease, ENDED_TTL_S));
-    commit(hub, &missing.collect::<Vec<_>>()).await
+    let view = shared.read_view().await?;
+    let attached =
+        std::iter::successors(view.next_attached_lease(0), |lease| view.next_attached_lease(*lease));
+    let missing = attached.filter(|lease| !view.has_lease(*lease)).map(|lease| (lease, ENDED_TTL_S));
+    commit(shared, &missing.collect::<Vec<_>>()).await
 }
 
-/// Keeps exactly these leases alive on etcd from now on. New ones are renewed at once.
-pub fn keep(hub: &Hub, leases: &BTreeSet<u64>) {
-    let kept = &mut hub.work.borrow_mut().kept;
-    let old = kept.take().unwrap_or_default();
-    *kept = Some(leases.iter().map(|lease| (*lease, old.get(lease).copied().unwrap_or_default())).collect());
+/// Replaces the set of leases that the mover keeps alive on etcd. New leases are due for renewal immediately.
+pub fn keep_alive(shared: &Shared, leases: &BTreeSet<u64>) {
+    let renewals = &mut shared.leader.borrow_mut().lease_renewals;
+    let previous = renewals.take().unwrap_or_default();
+    *renewals =
+        Some(leases.iter().map(|lease| (*lease, previous.get(lease).copied().unwrap_or_default())).collect());
 }
 
-/// Waits until every kept lease has been renewed once.
-pub async fn await_renewals(hub: &Hub) {
-    while hub.work.borrow().kept.iter().flatten().any(|(_, due)| *due == Nanos(0)) {
-        hub.sleep(ms(5)).await;
+/// Waits until every lease in `LeaderState::lease_renewals` has been renewed once.
+pub async fn await_renewals(shared: &Shared) {
+    while shared.leader.borrow().lease_renewals.iter().flatten().any(|(_, renew_at)| *renew_at == Nanos(0)) {
+        shared.sleep(ms(5)).await;
     }
 }
 
-/// Renews the kept leases that are due.
-pub async fn renew_due(hub: &Hub) -> Result<()> {
-    let now = hub.now();
-    let due: Vec<u64> = hub
-        .work
+/// Renews the leases that are due, and schedules each next renewal after a quarter of the TTL.
+pub async fn renew_due(shared: &Shared) -> Result<()> {
+    let now = shared.now();
+    let due: Vec<u64> = shared
+        .leader
         .borrow()
-        .kept
+        .lease_renewals
         .iter()
         .flatten()
         .filter(|(_, due)| **due <= now)
         .map(|(lease, _)| *lease)
         .collect();
-    if due.is_empty() || planted::is(Bug::LetLeasesLapse) && !hub.source().follows() {
+    if due.is_empty() || planted::is(Bug::LetLeasesLapse) && !shared.move_state().is_following() {
         return Ok(());
     }
-    let renewed = renew(hub, hub.best()?, &due).await;
+    let renewed = renew(shared, shared.best_member()?, &due).await;
     for (lease, ttl_s) in &renewed.0 {
-        if let Some(due) = hub.work.borrow_mut().kept.as_mut().and_then(|kept| kept.get_mut(lease)) {
+        if let Some(due) =
+            shared.leader.borrow_mut().lease_renewals.as_mut().and_then(|renewals| renewals.get_mut(lease))
+        {
             *due = if *ttl_s == 0 {
                 Nanos::MAX
             } else {
@@ -118,16 +124,23 @@ pub async fn renew_due(hub: &Hub) -> Result<()> {
     renewed.1
 }
 
-/// Returns the TTL of each lease that etcd has answered for, and the first failure. A TTL of 0 means that the lease has ended.
-pub async fn renew(hub: &Hub, member: usize, leases: &[u64]) -> (Vec<(u64, u64)>, Result<()>) {
-    let stream = async |part: &[u64]| {
-        let requests: Vec<Vec<u8>> = part.iter().copied().map(naming).collect();
-        hub.call_many(member, KEEP_ALIVE, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>(), PATIENCE)
+/// Renews leases on etcd. Returns the id and TTL from each response, and the first error. A TTL of 0 means that the lease has
+/// ended.
+pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64, u64)>, Result<()>) {
+    let renew_chunk = async |chunk: &[u64]| {
+        let requests: Vec<Vec<u8>> = chunk.iter().copied().map(lease_request).collect();
+        shared
+            .call_many(
+                member,
+                KEEP_ALIVE,
+                &requests.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+                CALL_TIMEOUT,
+            )
             .await
     };
     let (mut renewed, mut result) = (Vec::new(), Ok(()));
-    for round in leases.chunks(STREAM_MAX * STREAMS_MAX) {
-        for responses in all(round.chunks(round.len().div_ceil(STREAMS_MAX)).map(stream)).await {
+    for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {
+        for responses in join_all(round.chunks(round.len().div_ceil(STREAMS_MAX)).map(renew_chunk)).await {
             let ttl =
                 |response: &Vec<u8>| (number_in(response, 2), (number_in(response, 3) as i64).max(0) as u64);
             match responses {
@@ -142,51 +155,72 @@ pub async fn renew(hub: &Hub, member: usize, leases: &[u64]) -> (Vec<(u64, u64)>
     (renewed, result)
 }
 
-/// Grants those of these leases on etcd that it lacks.
+/// Grants each of `leases` on etcd, unless etcd already has it.
 pub async fn grant(
-    hub: &Hub,
+    shared: &Shared,
     member: usize,
-    picture: &Picture,
+    view: &ReadView,
     leases: impl Iterator<Item = u64>,
 ) -> Result<()> {
     let is_missing = |lease: &u64| {
-        *lease != 0 && hub.work.borrow().kept.as_ref().is_none_or(|kept| !kept.contains_key(lease))
+        *lease != 0
+            && shared
+                .leader
+                .borrow()
+                .lease_renewals
+                .as_ref()
+                .is_none_or(|renewals| !renewals.contains_key(lease))
     };
     let missing: BTreeSet<u64> = leases.filter(is_missing).collect();
     let grant = async |lease: &u64| {
-        let (path, request) =
-            request(&Op::Grant(Grant { lease: *lease, ttl_s: picture.ttl_s(*lease).unwrap_or(ENDED_TTL_S) }));
-        hub.call(member, path, &request).await.or_else(|failure| failure.unless("lease already exists"))?;
-        hub.work.borrow_mut().kept.get_or_insert_default().insert(*lease, hub.now().plus(ms(500)));
+        let (path, request) = encode_request(&Op::Grant(Grant {
+            lease: *lease,
+            ttl_s: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S),
+        }));
+        shared
+            .call(member, path, &request)
+            .await
+            .or_else(|failure| failure.ignore("lease already exists"))?;
+        shared
+            .leader
+            .borrow_mut()
+            .lease_renewals
+            .get_or_insert_default()
+            .insert(*lease, shared.now().plus(ms(500)));
         Ok::<_, String>(())
     };
-    for part in Vec::from_iter(missing).chunks(CALLS_MAX) {
-        all(part.iter().map(grant)).await.into_iter().collect::<Result<()>>()?;
+    for chunk in Vec::from_iter(missing).chunks(CALLS_MAX) {
+        join_all(chunk.iter().map(grant)).await.into_iter().collect::<Result<()>>()?;
     }
     Ok(())
 }
 
-/// Makes etcd's leases equal to the picture's. etcd must be at the picture's revision, so that an ended lease has no keys.
-pub async fn mirror(hub: &Hub, member: usize, picture: &Picture) -> Result<()> {
-    let ended: Vec<u64> = hub
-        .work
+/// Makes etcd's leases match those of `view`. etcd must be at the view's revision, so that revoking a lease deletes no keys.
+pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> Result<()> {
+    let revoked: Vec<u64> = shared
+        .leader
         .borrow()
-        .kept
+        .lease_renewals
         .iter()
         .flatten()
         .map(|(lease, _)| *lease)
-        .filter(|lease| !picture.has_lease(*lease))
+        .filter(|lease| !view.has_lease(*lease))
         .collect();
     let revoke = async |lease: &u64| {
-        let (path, request) = request(&Op::Revoke { lease: *lease });
-        hub.call(member, path, &request).await.or_else(|failure| failure.unless("lease not found"))?;
-        hub.work.borrow_mut().kept.get_or_insert_default().remove(lease);
+        let (path, request) = encode_request(&Op::Revoke { lease: *lease });
+        shared.call(member, path, &request).await.or_else(|failure| failure.ignore("lease not found"))?;
+        shared.leader.borrow_mut().lease_renewals.get_or_insert_default().remove(lease);
         Ok::<_, String>(())
     };
-    for part in ended.chunks(CALLS_MAX) {
-        all(part.iter().map(revoke)).await.into_iter().collect::<Result<()>>()?;
+    for chunk in revoked.chunks(CALLS_MAX) {
+        join_all(chunk.iter().map(revoke)).await.into_iter().collect::<Result<()>>()?;
     }
-    // A lease without keys may have expired on etcd while the link was lost.
-    hub.work.borrow_mut().kept.get_or_insert_default().retain(|_, due| *due != Nanos::MAX);
-    grant(hub, member, picture, picture.leases().map(|(lease, _)| lease)).await
+    // A lease without keys may have expired on etcd during a disconnect. Forget it, so that it is granted again.
+    shared
+        .leader
+        .borrow_mut()
+        .lease_renewals
+        .get_or_insert_default()
+        .retain(|_, renew_at| *renew_at != Nanos::MAX);
+    grant(shared, member, view, view.leases().map(|(lease, _)| lease)).await
 }

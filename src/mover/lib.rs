@@ -1,43 +1,46 @@
-//! The mover: follows a running etcd cluster, takes over from it, and hands back. It performs no I/O.
+//! The mover performs a live migration (a *move*) from a running etcd cluster, the *source*. It keeps a local copy of etcd's data
+//! until a *switch* makes this cluster the primary. Reverse replication then keeps etcd current, so that a *rollback* can make
+//! etcd the primary again. This crate performs no I/O.
 //!
-//! Every node that is configured for a move has one [`Mover`]. A driver gives it the time and the bytes of its connections, and
-//! carries out its [`Request`]s. The mover reaches its own node through an `Exchange`, and operators reach it through a [`Desk`].
-//! `README.md` explains the phases and why a switch is safe.
+//! Every node that is configured for a move has one [`Mover`]. A driver supplies the time and the received bytes, and executes
+//! the mover's [`IoRequest`]s. The mover communicates with its own node through `MoverChannels`, and with operators through a
+//! [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
 //!
-//! The procedures are `async` functions, so that each reads from top to bottom. There is no runtime: a turn polls all of them.
+//! The procedures are `async` functions, so that each reads sequentially. There is no async executor. Instead, each turn polls
+//! all tasks.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `conduct` | on the leader: runs the tasks of the current phase |
-//! | `orders`, `switch`, `report`, `desk` | the operator's commands and what they show |
-//! | `load`, `follow` | copy etcd while it leads |
-//! | `feed`, `repeat`, `send` | repeat this cluster's revisions on etcd |
-//! | `leases`, `fence`, `proof` | parts that both directions share |
-//! | `relay`, `translate`, `compare` | on every node: clients' requests that go to etcd |
-//! | `old`, `links` | etcd's members, and the connections to them |
-//! | `hub`, `config` | the shared state, timers, and commands for the log |
+//! | `leader` | on the leader: runs the tasks of the current phase |
+//! | `commands`, `switch`, `report`, `mailbox` | the operator's commands and the status report |
+//! | `load`, `follow` | copy etcd's data while etcd is the primary |
+//! | `reverse_replication`, `replay`, `send` | replay this cluster's revisions on etcd |
+//! | `leases`, `fence`, `verification` | parts that both directions share |
+//! | `relay`, `translate`, `compare` | on every node: forward client requests to etcd |
+//! | `source`, `links` | etcd's members, and the connections to them |
+//! | `shared`, `config` | the shared state, timers, and commands for the log |
 
+mod commands;
 mod compare;
-mod conduct;
 mod config;
-mod desk;
-mod feed;
 mod fence;
 mod follow;
-mod hub;
+mod leader;
 mod leases;
 mod links;
 mod load;
-mod old;
-mod orders;
-mod proof;
+mod mailbox;
 mod relay;
-mod repeat;
+mod replay;
 mod report;
+mod reverse_replication;
 mod send;
+mod shared;
 pub mod snapshot;
+mod source;
 mod switch;
 mod translate;
+mod verification;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -45,81 +48,89 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-pub use config::{Config, Server};
-pub use desk::{Desk, Order};
+pub use config::{Config, Endpoint};
 use futures_lite::future::or;
-use hub::Hub;
-pub use hub::Services;
-pub use links::{LinkId, Request};
+pub use links::{IoRequest, LinkId};
+pub use mailbox::{Mailbox, MoveCommand};
 use quorate_base::Nanos;
-use quorate_door::exchange::{Exchange, ToLane, ToMover};
+use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
+pub use shared::Services;
+use shared::Shared;
 pub use snapshot::Spool;
 
-/// The number of clients' requests that are under way at once. Further ones wait.
+/// The maximum number of relayed client requests in flight. Further requests are queued.
 const RELAYS_MAX: usize = 1024;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 pub struct Mover {
-    hub: Rc<Hub>,
-    main: Task,
+    shared: Rc<Shared>,
+    main_task: Task,
     relays: Vec<Task>,
-    waiting: VecDeque<Task>,
+    queued_relays: VecDeque<Task>,
 }
 
 impl Mover {
-    pub fn new(config: Config, services: Services, exchange: Arc<Exchange>, desk: Arc<Desk>) -> Mover {
-        let hub = Rc::new(Hub::new(config, services, exchange, desk));
-        let own = hub.clone();
-        let main = Box::pin(async move {
-            let everywhere = or(relay::read_revisions(&own), or(own.survey(), compare::run(&own)));
-            or(everywhere, or(conduct::run(&own), report::publish(&own))).await;
+    pub fn new(
+        config: Config,
+        services: Services,
+        channels: Arc<MoverChannels>,
+        mailbox: Arc<Mailbox>,
+    ) -> Mover {
+        let shared = Rc::new(Shared::new(config, services, channels, mailbox));
+        let task_shared = shared.clone();
+        let main_task = Box::pin(async move {
+            let node_tasks = or(
+                relay::run_read_barrier(&task_shared),
+                or(task_shared.poll_members(), compare::run(&task_shared)),
+            );
+            or(node_tasks, or(leader::run(&task_shared), report::publish(&task_shared))).await;
         });
-        Mover { hub, main, relays: Vec::new(), waiting: VecDeque::new() }
+        Mover { shared, main_task, relays: Vec::new(), queued_relays: VecDeque::new() }
     }
 
     pub fn on_bytes(&mut self, now: Nanos, link: LinkId, bytes: &[u8]) {
-        self.hub.links.borrow_mut().on_bytes(now, link, bytes);
+        self.shared.links.borrow_mut().on_bytes(now, link, bytes);
     }
 
-    /// The connection has ended, or could not be made. No `Request::Close` follows.
-    pub fn on_ended(&mut self, link: LinkId, why: &str) {
-        self.hub.links.borrow_mut().end(link, why);
+    /// Reports that a connection has closed or could not be established. The mover issues no `IoRequest::Close` for it.
+    pub fn on_closed(&mut self, link: LinkId, reason: &str) {
+        self.shared.links.borrow_mut().on_closed(link, reason);
     }
 
     /// False while the mover has too much unprocessed input from this connection.
     pub fn wants_input(&self, link: LinkId) -> bool {
-        self.hub.links.borrow().wants_input(link)
+        self.shared.links.borrow().wants_input(link)
     }
 
-    /// Runs all tasks as far as they can go. Returns the requests for the driver, and the latest time for the next turn.
-    pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> (Vec<Request>, Nanos) {
-        // The view is read after the inbox, so that it is never older than an outcome of an earlier turn.
-        let inbox = self.hub.exchange.take_for_mover();
-        self.hub.begin_turn(now, wall_ms);
-        for item in inbox {
-            match item {
-                ToMover::Relay { lane, ticket, request } => {
-                    let hub = self.hub.clone();
-                    self.waiting.push_back(Box::pin(async move {
-                        let result = relay::relay(&hub, now, &request).await;
-                        hub.exchange.tell_lane(lane, ToLane::Relayed { ticket, result });
+    /// Polls all tasks until none makes progress. Returns the I/O requests for the driver, and the deadline for the next turn.
+    pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> (Vec<IoRequest>, Nanos) {
+        // Drain the inbox before reading the applied state, so that the state is never older than an outcome of an earlier turn.
+        let inbox = self.shared.channels.take_for_mover();
+        self.shared.begin_turn(now, wall_ms);
+        for message in inbox {
+            match message {
+                ToMover::Relay { edge_index, request_id, request } => {
+                    let shared = self.shared.clone();
+                    self.queued_relays.push_back(Box::pin(async move {
+                        let result = relay::relay(&shared, now, &request).await;
+                        shared.channels.send_to_edge(edge_index, ToEdge::RelayResult { request_id, result });
                     }));
                 }
                 ToMover::Sample { request, response } => {
-                    self.hub.samples.borrow_mut().add(now, request, response)
+                    self.shared.samples.borrow_mut().add(now, request, response)
                 }
-                answer => self.hub.on_answer(answer),
+                response => self.shared.on_response(response),
             }
         }
         let context = &mut Context::from_waker(Waker::noop());
-        let deadline = self.hub.poll_until_idle(|| {
-            let room = (RELAYS_MAX - self.relays.len()).min(self.waiting.len());
-            self.relays.extend(self.waiting.drain(..room));
+        let deadline = self.shared.poll_until_idle(|| {
+            let free_slots = (RELAYS_MAX - self.relays.len()).min(self.queued_relays.len());
+            self.relays.extend(self.queued_relays.drain(..free_slots));
             self.relays.retain_mut(|relay| relay.as_mut().poll(context).is_pending());
-            let _ = self.main.as_mut().poll(context); // It never ends.
+            let _ = self.main_task.as_mut().poll(context); // The main task never completes.
         });
-        let has_room = !self.waiting.is_empty() && self.relays.len() < RELAYS_MAX;
-        (self.hub.links.borrow_mut().take_requests(), if has_room { now } else { deadline })
+        let can_start_relay = !self.queued_relays.is_empty() && self.relays.len() < RELAYS_MAX;
+        (self.shared.links.borrow_mut().take_requests(), if can_start_relay { now } else { deadline })
     }
 }

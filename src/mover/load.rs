@@ -1,46 +1,48 @@
-//! Loads a snapshot of etcd through the log, and proposes changes in bounded commands.
+//! Loads an etcd snapshot into the local copy through the log, in commands of bounded size.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 
 use quorate_bolt::Database;
 use quorate_bolt::records::{self, Change};
+use quorate_realms::kv::move_state::MoveOp;
 use quorate_realms::kv::ops::{KEY_MAX, reply_flag};
-use quorate_realms::kv::source::Move;
-use quorate_realms::kv::{Past, put_change};
-use quorate_wire::protobuf::{number_in, within};
+use quorate_realms::kv::{KeyChange, put_change};
+use quorate_wire::protobuf::{bytes_field, number_in};
 
-use crate::hub::{Done, Hub, Result, ms};
 use crate::leases;
-use crate::snapshot::{self, Checksum, SNAPSHOT, Spool};
+use crate::shared::{CommitReply, Result, Shared, ms};
+use crate::snapshot::{self, ChecksumVerifier, SNAPSHOT, Spool};
 
-/// The limits of one command, unless a single change is larger. They keep its turn short.
+/// The size limits of one command, which keep its apply turn short. A single change may exceed `BYTES_MAX`.
 const CHANGES_MAX: usize = 250;
 const BYTES_MAX: usize = 256 << 10;
 /// The largest change, or list of users, that fits into a batch of the log.
-const CHANGE_MAX: usize = (2 << 20) - (32 << 10);
-/// The number of commands that are proposed and not yet applied.
+const CHANGE_BYTES_MAX: usize = (2 << 20) - (32 << 10);
+/// The maximum number of commands that are proposed but not yet applied.
 const PENDING_MAX: usize = 8;
 
-/// Collects changes into commands, and keeps several of these under way.
+/// Batches changes into commands, and keeps several commands in flight.
 #[derive(Default)]
-pub struct Batch<'a> {
+pub struct ChangeBatcher<'a> {
     changes: Vec<u8>,
     count: usize,
-    pending: VecDeque<Pin<Box<dyn Future<Output = Result<Done>> + 'a>>>,
+    pending: VecDeque<Pin<Box<dyn Future<Output = Result<CommitReply>> + 'a>>>,
 }
 
-impl<'a> Batch<'a> {
-    /// Whether the command must be proposed before this change is added. Fails if no command can hold the change.
-    pub fn is_full_for(&self, past: &Past<'_>) -> Result<bool> {
-        let (key, bytes) = (past.record.key, past.record.key.len() + past.record.value.len());
-        if key.len() > KEY_MAX || bytes > CHANGE_MAX {
+impl<'a> ChangeBatcher<'a> {
+    /// Whether the collected changes must be proposed before `key_change` is added. Fails if the change is too large for any
+    /// command.
+    pub fn is_full_for(&self, key_change: &KeyChange<'_>) -> Result<bool> {
+        let (key, bytes) =
+            (key_change.record.key, key_change.record.key.len() + key_change.record.value.len());
+        if key.len() > KEY_MAX || bytes > CHANGE_BYTES_MAX {
             return Err(format!(
                 "revision {} has a key of {} bytes with a value of {}. The limits are {KEY_MAX} and \
-                 {CHANGE_MAX} bytes: delete it, and compact etcd",
-                past.revision.0,
+                 {CHANGE_BYTES_MAX} bytes: delete it, and compact etcd",
+                key_change.revision.0,
                 key.len(),
-                past.record.value.len()
+                key_change.record.value.len()
             ));
         }
         Ok(self.count >= CHANGES_MAX || self.count > 0 && self.changes.len() + bytes > BYTES_MAX)
@@ -50,21 +52,25 @@ impl<'a> Batch<'a> {
         self.count == 0
     }
 
-    pub fn push(&mut self, past: &Past<'_>) {
-        put_change(past, &mut self.changes);
+    pub fn push(&mut self, key_change: &KeyChange<'_>) {
+        put_change(key_change, &mut self.changes);
         self.count += 1;
     }
 
-    /// Proposes the command that `command` makes of the collected changes.
-    pub async fn propose(&mut self, hub: &'a Hub, command: impl FnOnce(Vec<u8>) -> Move) -> Result<()> {
+    /// Builds a command from the collected changes and proposes it. Waits if too many commands are in flight.
+    pub async fn propose(
+        &mut self,
+        shared: &'a Shared,
+        make_command: impl FnOnce(Vec<u8>) -> MoveOp,
+    ) -> Result<()> {
         self.count = 0;
-        self.pending.push_back(Box::pin(hub.commit(&command(std::mem::take(&mut self.changes)))));
-        self.settle(PENDING_MAX - 1).await
+        self.pending.push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
+        self.wait_for_pending(PENDING_MAX - 1).await
     }
 
-    /// Waits until at most `most` commands are pending.
-    pub async fn settle(&mut self, most: usize) -> Result<()> {
-        while self.pending.len() > most
+    /// Waits until at most `pending_max` commands are pending.
+    pub async fn wait_for_pending(&mut self, pending_max: usize) -> Result<()> {
+        while self.pending.len() > pending_max
             && let Some(oldest) = self.pending.front_mut()
         {
             oldest.await?;
@@ -75,75 +81,80 @@ impl<'a> Batch<'a> {
 }
 
 /// Removes all keys and leases of the copy.
-pub async fn clear(hub: &Hub) -> Result<()> {
-    while hub.commit(&Move::Clear).await?.flags & reply_flag::MORE != 0 {}
+pub async fn clear(shared: &Shared) -> Result<()> {
+    while shared.commit(&MoveOp::Clear).await?.flags & reply_flag::MORE != 0 {}
     Ok(())
 }
 
-pub async fn run(hub: &Hub) -> Result<()> {
-    hub.work.borrow_mut().load = ("clearing", 0, 0);
-    clear(hub).await?;
-    let (mut database, length) = download(hub, hub.best()?).await?;
-    hub.is_well("loading");
-    commit_users(hub, &mut database).await?;
-    leases::commit(hub, &snapshot::leases(&mut database).map_err(unreadable)?).await?;
-    let (mut batch, mut revision, mut bytes) = (Batch::default(), 1, 0);
-    if let Some(mut changes) = database.bucket(records::KEY).map_err(unreadable)? {
-        while let Some(change) = changes.record(Change::decode).map_err(unreadable)? {
+pub async fn run(shared: &Shared) -> Result<()> {
+    shared.leader.borrow_mut().load_progress = ("clearing", 0, 0);
+    clear(shared).await?;
+    let (mut database, length) = download(shared, shared.best_member()?).await?;
+    shared.clear_error("loading");
+    commit_users(shared, &mut database).await?;
+    leases::commit(shared, &snapshot::read_leases(&mut database).map_err(read_error)?).await?;
+    let (mut batch, mut revision, mut bytes) = (ChangeBatcher::default(), 1, 0);
+    if let Some(mut changes) = database.bucket(records::KEY).map_err(read_error)? {
+        while let Some(change) = changes.next_record(Change::decode).map_err(read_error)? {
             revision = change.revision.main.max(revision);
-            let past = snapshot::past(&change);
-            if batch.is_full_for(&past)? {
-                hub.work.borrow_mut().load = ("replicating", bytes, length);
-                batch.propose(hub, |changes| Move::Load { changes }).await?;
+            let key_change = snapshot::to_key_change(&change);
+            if batch.is_full_for(&key_change)? {
+                shared.leader.borrow_mut().load_progress = ("replicating", bytes, length);
+                batch.propose(shared, |changes| MoveOp::Load { changes }).await?;
             }
             if !change.key.is_empty() {
                 bytes += change.value_len() as u64;
-                batch.push(&past);
+                batch.push(&key_change);
             }
         }
     }
-    batch.propose(hub, |changes| Move::Load { changes }).await?;
-    batch.settle(0).await?;
-    let compacted = snapshot::compacted(&mut database).map_err(unreadable)?;
-    hub.commit(&Move::Loaded { revision, compacted }).await?;
+    batch.propose(shared, |changes| MoveOp::Load { changes }).await?;
+    batch.wait_for_pending(0).await?;
+    let compacted = snapshot::read_compact_revision(&mut database).map_err(read_error)?;
+    shared.commit(&MoveOp::Loaded { revision, compacted }).await?;
     Ok(())
 }
 
 /// Copies the users and roles. etcd reveals password hashes only in a snapshot.
-pub async fn copy_users(hub: &Hub, member: usize) -> Result<()> {
-    commit_users(hub, &mut download(hub, member).await?.0).await
+pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
+    commit_users(shared, &mut download(shared, member).await?.0).await
 }
 
-async fn commit_users(hub: &Hub, database: &mut Database<Box<dyn Spool>>) -> Result<()> {
-    let command = Move::Users { users: snapshot::users(database).map_err(unreadable)?, secret: hub.random() };
-    if command.encode(0).len() > CHANGE_MAX {
+async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) -> Result<()> {
+    let command = MoveOp::SetAuth {
+        users: snapshot::read_users(database).map_err(read_error)?,
+        secret: shared.random_bytes(),
+    };
+    if command.encode(0).len() > CHANGE_BYTES_MAX {
         return Err(format!(
-            "etcd's users and roles take more than {CHANGE_MAX} bytes; use `quorate import etcd`"
+            "etcd's users and roles take more than {CHANGE_BYTES_MAX} bytes; use `quorate import etcd`"
         ));
     }
-    hub.commit(&command).await.map(drop)
+    shared.commit(&command).await.map(drop)
 }
 
-/// Returns a snapshot that has all writes acknowledged so far, and its length.
-async fn download(hub: &Hub, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
-    let no_room = |why| format!("the snapshot cannot be stored in the data directory: {why}");
-    hub.revision(member).await?;
-    let (mut spool, mut sum) = ((hub.services.spool)().map_err(no_room)?, Checksum::default());
-    let call = hub.stream(member, SNAPSHOT, &[]);
-    while let Some(response) = hub.next(&call, ms(10_000)).await? {
-        let blob = within(&response, 3);
-        spool.append(blob).map_err(no_room)?;
-        sum.add(blob);
-        hub.work.borrow_mut().load =
+/// Downloads a snapshot that contains all writes acknowledged so far. Also returns its size.
+async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
+    let spool_error = |error| format!("the snapshot cannot be stored in the data directory: {error}");
+    // A snapshot reflects only the member's local state, so a linearizable read first makes the member catch up.
+    shared.source_revision(member).await?;
+    let (mut spool, mut checksum) =
+        ((shared.services.create_spool)().map_err(spool_error)?, ChecksumVerifier::default());
+    let call = shared.open_stream(member, SNAPSHOT, &[]);
+    while let Some(response) = shared.next_message(&call, ms(10_000)).await? {
+        let blob = bytes_field(&response, 3);
+        spool.append(blob).map_err(spool_error)?;
+        checksum.update(blob);
+        shared.leader.borrow_mut().load_progress =
             ("downloading", spool.length(), spool.length() + number_in(&response, 2));
     }
-    if !sum.is_right() {
+    if !checksum.is_valid() {
         return Err(format!("the snapshot from {} does not match its checksum", call.url));
     }
     let length = spool.length();
-    Ok((Database::open(spool).map_err(unreadable)?, length))
+    Ok((Database::open(spool).map_err(read_error)?, length))
 }
 
-fn unreadable(why: quorate_bolt::Error) -> String {
-    format!("etcd's snapshot cannot be read: {why}")
+fn read_error(error: quorate_bolt::Error) -> String {
+    format!("etcd's snapshot cannot be read: {error}")
 }

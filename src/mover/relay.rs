@@ -1,54 +1,57 @@
-//! Serves clients' requests while etcd leads. The realm has checked their permissions.
+//! Relays client requests while etcd is the primary. The realm has already checked their permissions.
 //!
 //! A write goes to etcd and is acknowledged once this node has applied its revision. A linearizable read waits until this node
-//! has reached etcd's current revision. A request that meets the fence is held until this cluster leads.
+//! has reached etcd's current revision. A request that the fence rejects waits until this cluster is the primary.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_door::exchange::Relayed;
-use quorate_realms::kv::ops::{self, ArchivedQuery, Guarded, Op, Query, Write};
-use quorate_realms::kv::source::{Bounced, Phase, QUERY};
+use quorate_door::exchange::RelayResult;
+use quorate_realms::kv::move_state::{ForwardedRequest, Phase, QUERY};
+use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, Query, Write};
 use quorate_realms::reply::Status;
 use quorate_wire::protobuf::{number_in, put_number};
 
-use crate::hub::{Hub, ms};
-use crate::links::Failure;
-use crate::old::{KEEP_ALIVE, LEASES, TIME_TO_LIVE, message, revision_in};
-use crate::translate::{self, put_words, reply};
+use crate::links::CallError;
+use crate::shared::{Shared, ms};
+use crate::source::{KEEP_ALIVE, LEASES, TIME_TO_LIVE, build_message, header_revision};
+use crate::translate::{self, build_reply, put_u64s};
 
-/// How long a request is held without a link to etcd, and for any other reason.
-const UNLINKED_MAX: Nanos = ms(1000);
-const HELD_MAX: Nanos = ms(5000);
-/// How long a write waits for the end of a return before it tries the log again.
-const RETURNING_MAX: Nanos = ms(1000);
-/// The time between two attempts at a request that etcd has refused for now.
-const RETRY: Nanos = ms(10);
+/// The maximum time that a request waits while etcd is unreachable.
+const DISCONNECTED_WAIT_MAX: Nanos = ms(1000);
+/// The maximum time that a request waits for any other reason.
+const WAIT_MAX: Nanos = ms(5000);
+/// The time that a write waits for a rollback to finish before it is retried through the log.
+const ROLLBACK_WAIT_MAX: Nanos = ms(1000);
+/// The retry interval for a request that etcd has rejected with a transient error.
+const RETRY_INTERVAL: Nanos = ms(10);
 
-/// One linearizable read on etcd serves all reads that began before it.
+/// Batches linearizable reads into numbered rounds. One read of etcd's revision serves all client reads that arrived before the
+/// round started.
 #[derive(Default)]
-pub struct Barrier {
-    is_wanted: bool,
-    begun: u64,
-    /// The number of the last read that has ended, and of the last that has succeeded, with its revision.
-    ended: u64,
-    succeeded: (u64, u64),
+pub struct ReadBarrier {
+    is_requested: bool,
+    last_started: u64,
+    /// The last round that has finished, successfully or not.
+    last_finished: u64,
+    /// The last successful round, and the revision that it read.
+    last_success: (u64, u64),
 }
 
-/// The responses of a call, and the number of switches before it was sent.
-struct Answered {
+/// The responses to a call, and the switch count at the time that the call was sent.
+struct SourceResponse {
     responses: Vec<Vec<u8>>,
     switches: u64,
 }
 
-fn refused(status: Status) -> Relayed {
-    Relayed::Reply(reply(status, 0, |_| {}))
+fn rejection(status: Status) -> RelayResult {
+    RelayResult::Reply(build_reply(status, 0, |_| {}))
 }
 
-/// `since` is the time at which the request arrived.
-pub async fn relay(hub: &Hub, since: Nanos, request: &[u8]) -> Relayed {
-    let Some(request) = Bounced::open(request) else { return refused(Status::Malformed) };
-    let relay = Relay { hub, since, request };
+/// Relays one client request to etcd. Its time limits count from `received_at`.
+pub async fn relay(shared: &Shared, received_at: Nanos, request: &[u8]) -> RelayResult {
+    let Some(request) = ForwardedRequest::parse(request) else { return rejection(Status::Malformed) };
+    let relay = Relay { shared, received_at, request };
     let result = match request.kind {
         QUERY => relay.query().await,
         ops::RENEW => relay.renew().await,
@@ -58,92 +61,105 @@ pub async fn relay(hub: &Hub, since: Nanos, request: &[u8]) -> Relayed {
 }
 
 struct Relay<'a> {
-    hub: &'a Hub,
-    since: Nanos,
-    request: Bounced<'a>,
+    shared: &'a Shared,
+    received_at: Nanos,
+    request: ForwardedRequest<'a>,
 }
 
 impl Relay<'_> {
-    /// The result of a request that cannot go to etcd any more, if that is so. It has not been executed.
-    fn gives_up(&self) -> Option<Relayed> {
-        let (hub, phase) = (self.hub, self.hub.view().source.phase);
-        let is_late = |span| hub.is_past(self.since.plus(span));
+    /// Returns the result for a request that can no longer be sent to etcd, or `None` if it still can. The request has not been
+    /// executed.
+    fn abort_result(&self) -> Option<RelayResult> {
+        let (shared, phase) = (self.shared, self.shared.view().move_state.phase);
+        let has_elapsed = |duration| shared.is_past(self.received_at.plus(duration));
         match phase {
-            Phase::None | Phase::Leading => Some(Relayed::Again),
-            Phase::Returning if self.request.kind == QUERY => Some(Relayed::Again),
-            // The return may have been undone and begun again, faster than this node has looked.
-            Phase::Returning if is_late(RETURNING_MAX) => Some(Relayed::Again),
-            Phase::Loading => Some(refused(Status::Loading)),
-            _ if is_late(HELD_MAX) => Some(refused(Status::Moved)),
-            Phase::Following if is_late(UNLINKED_MAX) && hub.best().is_err() => Some(refused(Status::Moved)),
+            Phase::None | Phase::Leading => Some(RelayResult::Retry),
+            Phase::Returning if self.request.kind == QUERY => Some(RelayResult::Retry),
+            // The rollback may have been aborted and restarted between two polls of this node.
+            Phase::Returning if has_elapsed(ROLLBACK_WAIT_MAX) => Some(RelayResult::Retry),
+            Phase::Loading => Some(rejection(Status::Loading)),
+            _ if has_elapsed(WAIT_MAX) => Some(rejection(Status::Moved)),
+            Phase::Following if has_elapsed(DISCONNECTED_WAIT_MAX) && shared.best_member().is_err() => {
+                Some(rejection(Status::Moved))
+            }
             _ => None,
         }
     }
 
-    /// Makes the call as soon as etcd leads, and repeats it while etcd refuses it without executing it.
-    async fn send(&self, path: &str, messages: &[&[u8]]) -> Result<Answered, Relayed> {
-        let (hub, is_guarded) = (self.hub, self.request.is_guarded);
+    /// Sends the call once etcd is the primary. Retries as long as etcd rejects it without executing it.
+    async fn send(&self, path: &str, messages: &[&[u8]]) -> Result<SourceResponse, RelayResult> {
+        let (shared, is_auth_enabled) = (self.shared, self.request.is_auth_enabled);
         loop {
-            let is_open = || hub.view().source.phase == Phase::Following;
-            let member = hub
-                .find(|| self.gives_up().map(Err).or(hub.best().ok().filter(|_| is_open()).map(Ok)))
+            let is_following = || shared.view().move_state.phase == Phase::Following;
+            let member = shared
+                .wait_for(|| {
+                    self.abort_result().map(Err).or(shared
+                        .best_member()
+                        .ok()
+                        .filter(|_| is_following())
+                        .map(Ok))
+                })
                 .await?;
-            let switches = hub.view().source.switches;
-            // Without a token a late request cannot pass the seal, and one that was permitted without users cannot act as root.
-            let token = if is_guarded { hub.token.borrow().clone() } else { Vec::new() };
-            let failure = match hub.attempt(member, path, messages, &token, HELD_MAX).await {
-                Ok(responses) => return Ok(Answered { responses, switches }),
+            let switches = shared.view().move_state.switches;
+            // Send the token only if the request was authorized with authentication on. Otherwise a late request could pass the
+            // seal, or an unauthenticated request could act as root.
+            let token = if is_auth_enabled { shared.token.borrow().clone() } else { Vec::new() };
+            let failure = match shared.call_once(member, path, messages, &token, WAIT_MAX).await {
+                Ok(responses) => return Ok(SourceResponse { responses, switches }),
                 Err(failure) => failure,
             };
-            if let Some(status) = translate::status_of(&failure.text) {
-                return Err(refused(status));
+            if let Some(status) = translate::status_for_error(&failure.text) {
+                return Err(rejection(status));
             }
-            let may_repeat = self.request.kind == QUERY || self.request.kind == ops::RENEW;
-            if !may_repeat && !was_not_executed(&failure) {
-                return Err(Relayed::Unknown);
+            let can_retry = self.request.kind == QUERY || self.request.kind == ops::RENEW;
+            if !can_retry && !was_not_executed(&failure) {
+                return Err(RelayResult::Unknown);
             }
-            if is_guarded && failure.needs_login() {
-                let _ = hub.log_in(member, &token, failure).await; // The status shows a login that fails.
+            if is_auth_enabled && failure.needs_login() {
+                let _ = shared.log_in(member, &token, failure).await; // The status report shows login failures.
             }
-            hub.sleep(RETRY).await;
+            shared.sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn write(&self) -> Result<Relayed, Relayed> {
-        let (hub, payload) = (self.hub, self.request.payload);
+    async fn write(&self) -> Result<RelayResult, RelayResult> {
+        let (shared, payload) = (self.shared, self.request.payload);
         let op = match self.request.kind {
-            ops::UPDATE => Guarded::open(payload).map(Guarded::to_op),
+            ops::UPDATE => GuardedPut::parse(payload).map(GuardedPut::to_op),
             _ => Write::decode(payload).and_then(|mut write| write.ops.pop()),
         };
-        let op = op.ok_or_else(|| refused(Status::Malformed))?;
-        let (path, request) = translate::request(&op);
-        let Answered { responses, switches } = self.send(path, &[&request]).await?;
+        let op = op.ok_or_else(|| rejection(Status::Malformed))?;
+        let (path, request) = translate::encode_request(&op);
+        let SourceResponse { responses, switches } = self.send(path, &[&request]).await?;
         let response = responses.concat();
         let (revision, compacted) =
-            (revision_in(&response), if let Op::Compact { revision } = op { revision } else { 0 });
-        // A revision that this cluster has not followed came after the fence, and is lost.
+            (header_revision(&response), if let Op::Compact { revision } = op { revision } else { 0 });
+        // Acknowledge the write only once the copy has its revision. A revision beyond the switch revision came after the fence
+        // and is lost.
         let is_copied = || {
-            let view = hub.view();
-            match view.source.switches.wrapping_sub(switches) {
+            let view = shared.view();
+            match view.move_state.switches.wrapping_sub(switches) {
                 0 if planted::is(Bug::AckBeforeCopy) => Some(true),
-                0 => (view.source.follows() && view.revision >= revision && view.compacted >= compacted)
+                0 => (view.move_state.is_following()
+                    && view.revision >= revision
+                    && view.compacted >= compacted)
                     .then_some(true),
-                later => Some(later == 1 && revision <= view.source.switched_at),
+                switch_count => Some(switch_count == 1 && revision <= view.move_state.switch_revision),
             }
         };
-        match hub.within(HELD_MAX, hub.find(is_copied)).await {
-            Some(true) => Ok(Relayed::Reply(translate::reply_to(&op, &response))),
-            _ => Err(Relayed::Unknown),
+        match shared.timeout(WAIT_MAX, shared.wait_for(is_copied)).await {
+            Some(true) => Ok(RelayResult::Reply(translate::translate_response(&op, &response))),
+            _ => Err(RelayResult::Unknown),
         }
     }
 
-    async fn renew(&self) -> Result<Relayed, Relayed> {
+    async fn renew(&self) -> Result<RelayResult, RelayResult> {
         let words: Vec<u64> =
             self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         let renewals = words.as_chunks::<2>().0;
         let permitted = renewals.iter().filter(|[_, verdict]| *verdict != ops::DENIED);
         let requests: Vec<Vec<u8>> =
-            permitted.map(|[lease, _]| message(|out| put_number(out, 1, *lease))).collect();
+            permitted.map(|[lease, _]| build_message(|out| put_number(out, 1, *lease))).collect();
         let responses = match requests.is_empty() {
             true => Vec::new(),
             false => {
@@ -153,74 +169,82 @@ impl Relay<'_> {
             }
         };
         if responses.len() != requests.len() {
-            return Err(Relayed::Unknown);
+            return Err(RelayResult::Unknown);
         }
         let mut ttls = responses.iter().map(|response| (number_in(response, 3) as i64).max(0) as u64);
         let results = renewals
             .iter()
             .map(|[_, verdict]| if *verdict == ops::DENIED { Some(*verdict) } else { ttls.next() });
-        Ok(Relayed::Reply(reply(Status::Ok, self.hub.view().revision, |out| {
-            put_words(out, results.flatten())
+        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.view().revision, |out| {
+            put_u64s(out, results.flatten())
         })))
     }
 
-    async fn query(&self) -> Result<Relayed, Relayed> {
+    async fn query(&self) -> Result<RelayResult, RelayResult> {
         match Query::open(self.request.payload) {
             Some(ArchivedQuery::Lease { lease, keys, .. }) if *lease != 0 => {
-                let request = message(|out| {
+                let request = build_message(|out| {
                     put_number(out, 1, lease.to_native());
                     put_number(out, 2, u64::from(*keys));
                 });
                 let response = self.send(TIME_TO_LIVE, &[&request]).await?.responses.concat();
-                Ok(Relayed::Reply(translate::lease_reply(&response)))
+                Ok(RelayResult::Reply(translate::lease_reply(&response)))
             }
-            // The realm checks a restricted user's permission page by page, so such a user gets the copy's list.
-            Some(ArchivedQuery::Leases { .. }) if !self.request.is_guarded => {
+            // With authentication on, the copy serves the list instead, because the realm checks a user's permissions page by
+            // page.
+            Some(ArchivedQuery::Leases { .. }) if !self.request.is_auth_enabled => {
                 let response = self.send(LEASES, &[&[]]).await?.responses.concat();
-                let leases: Vec<u64> = translate::leases_in(&response).collect();
-                let body =
-                    |out: &mut Vec<u8>| put_words(out, [leases.len() as u64].into_iter().chain(leases));
-                Ok(Relayed::Reply(reply(Status::Ok, revision_in(&response), body)))
+                let leases: Vec<u64> = translate::lease_ids(&response).collect();
+                let body = |out: &mut Vec<u8>| put_u64s(out, [leases.len() as u64].into_iter().chain(leases));
+                Ok(RelayResult::Reply(build_reply(Status::Ok, header_revision(&response), body)))
             }
-            _ => Ok(or(self.catch_up(), self.hub.find(|| self.gives_up())).await),
+            _ => Ok(or(self.catch_up(), self.shared.wait_for(|| self.abort_result())).await),
         }
     }
 
-    async fn catch_up(&self) -> Relayed {
-        let hub = self.hub;
-        let next = hub.barrier.borrow().begun + 1;
-        let revision = hub
-            .find(|| {
-                let barrier = &mut *hub.barrier.borrow_mut();
-                let found = (barrier.succeeded.0 >= next).then_some(barrier.succeeded.1);
-                barrier.is_wanted |=
-                    found.is_none() && (barrier.begun < next || barrier.begun == barrier.ended);
-                found
+    async fn catch_up(&self) -> RelayResult {
+        let shared = self.shared;
+        // A round that has already started may miss a write that was acknowledged before this read, so wait for the next round.
+        let next_round = shared.barrier.borrow().last_started + 1;
+        let revision = shared
+            .wait_for(|| {
+                let barrier = &mut *shared.barrier.borrow_mut();
+                let ready_revision = (barrier.last_success.0 >= next_round).then_some(barrier.last_success.1);
+                barrier.is_requested |= ready_revision.is_none()
+                    && (barrier.last_started < next_round || barrier.last_started == barrier.last_finished);
+                ready_revision
             })
             .await;
-        hub.until(|| hub.view().source.follows() && hub.view().revision >= revision).await;
-        Relayed::Current
+        shared
+            .wait_until(|| shared.view().move_state.is_following() && shared.view().revision >= revision)
+            .await;
+        RelayResult::CaughtUp
     }
 }
 
-/// Whether etcd has refused a write before it could take effect.
-fn was_not_executed(failure: &Failure) -> bool {
+/// Whether etcd rejected a write before it could take effect.
+fn was_not_executed(failure: &CallError) -> bool {
     let texts = ["corrupt cluster", "etcdserver: no leader", "too many requests", "proposal dropped"];
-    failure.needs_login() || texts.iter().any(|text| failure.says(text))
+    failure.needs_login() || texts.iter().any(|text| failure.contains(text))
 }
 
 /// Reads etcd's revision whenever a client's read waits for it.
-pub async fn read_revisions(hub: &Hub) {
+pub async fn run_read_barrier(shared: &Shared) {
     loop {
-        let member = hub
-            .find(|| hub.best().ok().filter(|_| std::mem::take(&mut hub.barrier.borrow_mut().is_wanted)))
+        let member = shared
+            .wait_for(|| {
+                shared
+                    .best_member()
+                    .ok()
+                    .filter(|_| std::mem::take(&mut shared.barrier.borrow_mut().is_requested))
+            })
             .await;
-        let number = hub.barrier.borrow().begun + 1;
-        hub.barrier.borrow_mut().begun = number;
-        match hub.revision(member).await {
-            Ok(revision) => hub.barrier.borrow_mut().succeeded = (number, revision),
-            Err(_) => hub.sleep(RETRY).await,
+        let round = shared.barrier.borrow().last_started + 1;
+        shared.barrier.borrow_mut().last_started = round;
+        match shared.source_revision(member).await {
+            Ok(revision) => shared.barrier.borrow_mut().last_success = (round, revision),
+            Err(_) => shared.sleep(RETRY_INTERVAL).await,
         }
-        hub.barrier.borrow_mut().ended = number;
+        shared.barrier.borrow_mut().last_finished = round;
     }
 }

@@ -1,105 +1,108 @@
-//! The state of the move for operators, and what stands in the way of the next step.
+//! The status report for operators, and the conditions that block the next step of the move.
 
 use quorate_base::Nanos;
-use quorate_realms::kv::source::Phase;
+use quorate_realms::kv::move_state::Phase;
 use serde_json::{Value, json};
 
-use crate::desk::Order;
-use crate::hub::{Hub, ms};
-use crate::old::SEAL_USER;
-use crate::proof::{self, AGE_MAX_MS};
+use crate::mailbox::MoveCommand;
+use crate::shared::{Shared, ms};
+use crate::source::SEAL_USER;
+use crate::verification::{self, AGE_MAX_MS};
 
-/// The greatest lag at which the status is green, and at which a switch or a return begins.
+/// The maximum lag for a green status.
 const LAG_MAX: Nanos = ms(1000);
-const LAG_FOR_SWITCH: Nanos = ms(250);
-/// The number of seconds in the chart of the lag.
-const LAGS_MAX: usize = 300;
+/// The maximum lag at which a switch or rollback may begin.
+const SWITCH_LAG_MAX: Nanos = ms(250);
+/// The length of the lag history, in seconds.
+const LAG_HISTORY_MAX: usize = 300;
 
-pub struct Obstacle {
+pub struct Blocker {
     pub text: String,
-    /// It usually goes away within seconds.
-    pub passes: bool,
+    /// Whether the blocker usually clears by itself within seconds.
+    pub is_transient: bool,
 }
 
 pub fn phase_name(phase: Phase) -> &'static str {
     ["none", "loading", "following", "fencing", "leading", "returning"][phase as usize]
 }
 
-/// How far the system that follows is behind, if that is known. A measurement that is under way counts once it takes long.
-fn lag(hub: &Hub) -> Option<Nanos> {
-    let work = hub.work.borrow();
-    let waited = work.lags_since.map(|since| hub.now().since(since));
-    work.lag.max(waited.filter(|waited| work.lag.is_some() || *waited > LAG_FOR_SWITCH))
+/// Returns the lag of the secondary, if known. A measurement in progress counts once it exceeds the last result, or
+/// `SWITCH_LAG_MAX` if there is none.
+fn lag(shared: &Shared) -> Option<Nanos> {
+    let leader = shared.leader.borrow();
+    let elapsed = leader.lagging_since.map(|since| shared.now().since(since));
+    leader.lag.max(elapsed.filter(|elapsed| leader.lag.is_some() || *elapsed > SWITCH_LAG_MAX))
 }
 
-pub fn lags_too_far(hub: &Hub) -> bool {
-    lag(hub) > Some(LAG_FOR_SWITCH)
+pub fn is_lag_too_high(shared: &Shared) -> bool {
+    lag(shared) > Some(SWITCH_LAG_MAX)
 }
 
-pub fn alarms(hub: &Hub) -> Vec<String> {
-    hub.work
+pub fn alarms(shared: &Shared) -> Vec<String> {
+    shared
+        .leader
         .borrow()
-        .alarms
+        .foreign_alarms
         .iter()
         .map(|alarm| format!("etcd has the alarm {alarm}: remove its cause, and disarm it"))
         .collect()
 }
 
-/// The reasons why a switch, its rehearsal or a return cannot begin.
-pub fn obstacles(hub: &Hub, order: Order) -> Vec<Obstacle> {
-    let (source, view, mut all) = (hub.source(), hub.view(), Vec::new());
-    let mut add = |passes, text: &str| all.push(Obstacle { text: text.to_owned(), passes });
-    if let (Order::Back { .. }, Some(why)) = (order, &source.closed) {
-        add(false, &format!("the way back is closed: {why}. Use `quorate export etcd` to return"));
-        return all;
+/// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
+pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
+    let (state, view, mut blockers) = (shared.move_state(), shared.view(), Vec::new());
+    let mut add = |is_transient, text: &str| blockers.push(Blocker { text: text.to_owned(), is_transient });
+    if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
+        add(false, &format!("the way back is closed: {reason}. Use `quorate export etcd` to return"));
+        return blockers;
     }
-    match &source.proof {
+    match &state.verification {
         None => add(true, "there is no proof yet that both systems hold the same"),
-        Some(proof) => match &proof.failure {
-            Some(why) => {
-                add(false, &format!("the proof has failed: {why}. Run `quorate move start --again`"))
+        Some(verification) => match &verification.failure {
+            Some(reason) => {
+                add(false, &format!("the proof has failed: {reason}. Run `quorate move start --again`"))
             }
-            None if hub.wall_ms.get().abs_diff(proof.wall_ms) > AGE_MAX_MS => {
+            None if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
                 add(true, "the last proof is too old")
             }
-            None if proof::is_missing(hub) => {
+            None if verification::is_missing(shared) => {
                 add(true, "there is no proof yet since the last reconnect to etcd")
             }
             None => {}
         },
     }
-    match (hub.best(), lag(hub)) {
-        (Err(why), _) => add(true, why),
+    match (shared.best_member(), lag(shared)) {
+        (Err(reason), _) => add(true, reason),
         (_, None) => add(true, "the lag has not been measured yet"),
-        (_, Some(lag)) if lags_too_far(hub) => {
+        (_, Some(lag)) if is_lag_too_high(shared) => {
             add(true, &format!("the lag is {} ms; lower the load", lag.as_millis()))
         }
         _ => {}
     }
-    alarms(hub).iter().for_each(|alarm| add(false, alarm));
-    if matches!(order, Order::Back { .. }) {
-        return all;
+    alarms(shared).iter().for_each(|alarm| add(false, alarm));
+    if matches!(command, MoveCommand::Back { .. }) {
+        return blockers;
     }
-    if source.is_sealed {
+    if state.is_sealed {
         add(true, "etcd still has the seal of the last switch");
     }
-    let Order::Switch { leaves_clients, is_port_closed, .. } = order else { return all };
-    if view.is_crowded {
+    let MoveCommand::Switch { leave_clients, is_port_closed, .. } = command else { return blockers };
+    if view.is_nearly_full {
         add(
             false,
             "the history or the data is near this cluster's limit: compact etcd, or raise --etcd-keep and --etcd-quota",
         );
     }
-    if view.has_users && !is_port_closed {
+    if view.is_auth_enabled && !is_port_closed {
         add(
             false,
             "etcd's users could write there after the switch: close its client port to them, and pass --port-closed",
         );
     }
     for (server, member) in
-        hub.config.servers.iter().zip(hub.members.borrow().iter()).filter(|_| !leaves_clients)
+        shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !leave_clients)
     {
-        match member.clients {
+        match member.client_counts {
             Some((0, _)) => {}
             None if !member.is_counted => {
                 add(true, &format!("the clients of {} have not been counted yet", server.url()))
@@ -122,116 +125,128 @@ pub fn obstacles(hub: &Hub, order: Order) -> Vec<Obstacle> {
             ),
         }
     }
-    all
+    blockers
 }
 
-/// Keeps the desk's papers current.
-pub async fn publish(hub: &Hub) {
+/// Publishes the report to the mailbox periodically, and whenever the phase or the leadership changes.
+pub async fn publish(shared: &Shared) {
     let mut next_sample = Nanos(0);
     loop {
-        if hub.now() >= next_sample && hub.source().phase != Phase::None {
-            let lag = lag(hub).map(Nanos::as_millis);
-            let lags = &mut hub.work.borrow_mut().lags;
+        if shared.now() >= next_sample && shared.move_state().phase != Phase::None {
+            let lag = lag(shared).map(Nanos::as_millis);
+            let lags = &mut shared.leader.borrow_mut().lag_history;
             lags.push_back(lag);
-            lags.drain(..lags.len().saturating_sub(LAGS_MAX));
-            next_sample = hub.now().plus(ms(1000));
+            lags.drain(..lags.len().saturating_sub(LAG_HISTORY_MAX));
+            next_sample = shared.now().plus(ms(1000));
         }
-        publish_now(hub);
-        let key = || (hub.source().phase, hub.view().leads);
-        let before = key();
-        hub.within(ms(250), hub.until(|| key() != before)).await;
+        publish_now(shared);
+        let key = || (shared.move_state().phase, shared.view().leader_epoch);
+        let old_key = key();
+        shared.timeout(ms(250), shared.wait_until(|| key() != old_key)).await;
     }
 }
 
-pub fn publish_now(hub: &Hub) {
-    let (source, view) = (hub.source(), hub.view());
-    let differences =
+pub fn publish_now(shared: &Shared) {
+    let (state, view) = (shared.move_state(), shared.view());
+    let mismatches =
         view.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
-    let seal = (!source.password.is_empty()).then(|| format!("{SEAL_USER}:{}", source.password));
-    hub.desk.publish(
-        view.leads.is_some(),
-        report(hub),
-        json!({ "differences": differences.collect::<Vec<_>>(), "seal": seal }),
+    let seal = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
+    shared.mailbox.publish(
+        view.leader_epoch.is_some(),
+        report(shared),
+        json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal }),
     );
 }
 
-fn members(hub: &Hub) -> Vec<Value> {
-    let members = hub.members.borrow();
-    let shown = hub.config.servers.iter().zip(members.iter()).map(|(server, member)| match &member.status {
-        Ok(status) if hub.source().cluster != 0 && status.cluster != hub.source().cluster => {
-            json!({ "url": server.url(), "error": "it belongs to another cluster" })
-        }
-        Ok(status) => json!({
-            "url": server.url(),
-            "id": format!("{:x}", status.id),
-            "version": status.version,
-            "leads": status.leader == status.id,
-            "bytes": status.bytes,
-            "revision": status.revision,
-            "watches": member.clients.map(|clients| clients.0),
-            "keep_alives": member.clients.map(|clients| clients.1),
-        }),
-        Err(why) => json!({ "url": server.url(), "error": why }),
-    });
-    shown.collect()
+fn members(shared: &Shared) -> Vec<Value> {
+    let members = shared.members.borrow();
+    let entries =
+        shared.config.servers.iter().zip(members.iter()).map(|(server, member)| match &member.status {
+            Ok(status)
+                if shared.move_state().cluster_id != 0
+                    && status.cluster_id != shared.move_state().cluster_id =>
+            {
+                json!({ "url": server.url(), "error": "it belongs to another cluster" })
+            }
+            Ok(status) => json!({
+                "url": server.url(),
+                "id": format!("{:x}", status.id),
+                "version": status.version,
+                "leads": status.leader == status.id,
+                "bytes": status.db_size,
+                "revision": status.revision,
+                "watches": member.client_counts.map(|clients| clients.0),
+                "keep_alives": member.client_counts.map(|clients| clients.1),
+            }),
+            Err(reason) => json!({ "url": server.url(), "error": reason }),
+        });
+    entries.collect()
 }
 
-fn report(hub: &Hub) -> Value {
-    let (source, view, work, lag) = (hub.source(), hub.view(), hub.work.borrow(), lag(hub));
-    let (leads, next, order) = match source.phase {
+fn report(shared: &Shared) -> Value {
+    let (state, view, leader, lag) =
+        (shared.move_state(), shared.view(), shared.leader.borrow(), lag(shared));
+    let (primary, next_step, command) = match state.phase {
         Phase::None => ("quorate", Some("start"), None),
         Phase::Loading => ("old", None, None),
-        Phase::Following => ("old", Some("switch"), Some(Order::SWITCH)),
+        Phase::Following => ("old", Some("switch"), Some(MoveCommand::SWITCH)),
         Phase::Fencing | Phase::Returning => ("nobody", None, None),
-        Phase::Leading => ("quorate", Some("finish"), Some(Order::BACK)),
+        Phase::Leading => ("quorate", Some("finish"), Some(MoveCommand::BACK)),
     };
-    let obstacles: Vec<String> =
-        order.into_iter().flat_map(|order| obstacles(hub, order)).map(|one| one.text).collect();
+    let reasons: Vec<String> = command
+        .into_iter()
+        .flat_map(|command| find_blockers(shared, command))
+        .map(|blocker| blocker.text)
+        .collect();
     let (blockers, back_blockers) =
-        if order == Some(Order::BACK) { (Vec::new(), obstacles) } else { (obstacles, Vec::new()) };
-    let age_ms = source.proof.as_ref().map(|proof| hub.wall_ms.get().saturating_sub(proof.wall_ms));
-    let has_failed =
-        source.closed.is_some() || source.proof.as_ref().is_some_and(|proof| proof.failure.is_some());
-    let is_well = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
+        if command == Some(MoveCommand::BACK) { (Vec::new(), reasons) } else { (reasons, Vec::new()) };
+    let age_ms = state
+        .verification
+        .as_ref()
+        .map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
+    let has_failed = state.close_reason.is_some()
+        || state.verification.as_ref().is_some_and(|verification| verification.failure.is_some());
+    let is_healthy = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
         && lag.is_some_and(|lag| lag < LAG_MAX)
-        && hub.best().is_ok()
-        && (view.leads.is_none() || !proof::is_missing(hub));
-    let theirs =
-        hub.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
-    let behind = match source.follows() {
-        true => theirs.map(|theirs| theirs.saturating_sub(view.revision)),
-        false => work.fed.map(|fed| view.revision.saturating_sub(fed)),
+        && shared.best_member().is_ok()
+        && (view.leader_epoch.is_none() || !verification::is_missing(shared));
+    let etcd_revision =
+        shared.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
+    let lag_revisions = match state.is_following() {
+        true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(view.revision)),
+        false => leader.replicated_revision.map(|replicated| view.revision.saturating_sub(replicated)),
     };
-    let troubles: Vec<String> = work.troubles.iter().map(|(task, why)| format!("{task}: {why}")).collect();
-    let (step, bytes, total) = work.load;
-    let is_ours = matches!(source.phase, Phase::Leading | Phase::Returning);
+    let errors: Vec<String> =
+        leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
+    let (step, bytes, total) = leader.load_progress;
+    let has_switched = matches!(state.phase, Phase::Leading | Phase::Returning);
     json!({
         "from": "etcd",
-        "phase": phase_name(source.phase),
-        "leads": leads,
-        "colour": if has_failed { "red" } else if is_well { "green" } else { "yellow" },
+        "phase": phase_name(state.phase),
+        "leads": primary,
+        "colour": if has_failed { "red" } else if is_healthy { "green" } else { "yellow" },
         "revision": view.revision,
         "compacted": view.compacted,
         "keys": view.keys,
         "leases": view.leases,
         "bytes": view.bytes,
-        "members": members(hub),
-        "lag": { "ms": lag.map(Nanos::as_millis), "revisions": behind, "history": work.lags },
-        "proof": source.proof.as_ref().map(|proof| json!({
-            "revision": proof.revision,
+        "members": members(shared),
+        "lag": { "ms": lag.map(Nanos::as_millis), "revisions": lag_revisions, "history": leader.lag_history },
+        "proof": state.verification.as_ref().map(|verification| json!({
+            "revision": verification.revision,
             "age_s": age_ms.map(|age| age / 1000),
-            "equal": proof.failure.is_none(),
-            "failure": proof.failure,
+            "equal": verification.failure.is_none(),
+            "failure": verification.failure,
         })),
-        "load": (source.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total })),
-        "way_back": is_ours.then(|| json!({ "open": source.closed.is_none(), "why": source.closed, "blockers": back_blockers })),
-        "trouble": troubles.join("\n"),
+        "load": (state.phase == Phase::Loading).then(|| json!({ "step": step, "bytes": bytes, "total": total })),
+        "way_back": has_switched.then(|| json!({ "open": state.close_reason.is_none(), "why": state.close_reason, "blockers": back_blockers })),
+        "trouble": errors.join("\n"),
         "compare": {
-            "one_in": source.one_in,
+            "one_in": state.sample_interval,
             "reads": view.comparison.reads,
             "skipped": view.comparison.skipped,
-            "differences": view.comparison.differing,
+            "differences": view.comparison.mismatches,
         },
-        "next": { "step": next, "blockers": blockers },
+        "next": { "step": next_step, "blockers": blockers },
     })
 }

@@ -1,141 +1,153 @@
-//! Sends requests to etcd so that they take effect in order, with many under way at once.
+//! Pipelines requests to etcd so that they take effect in order.
 //!
-//! etcd starts a goroutine for each request, and reorders those that it reads together. A fixed pause does not prevent that on a
-//! busy host. So each request travels with a trivial call, the *echo*. Its answer shows that etcd has read the request,
-//! long before it is committed. If one still comes too early, it and all after it fail, and are sent again as a new *wave*.
+//! etcd starts a goroutine for each request, and may reorder requests that it reads together. A fixed delay does not prevent that
+//! on a busy host. Each request is therefore sent with a trivial call, the *echo*. The echo's response shows that etcd has read
+//! the request, long before the request commits. If a request still executes too early, it and all later requests fail, and are
+//! resent in a new *round*.
 
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
-use quorate_wire::protobuf::{number_in, within};
+use quorate_wire::protobuf::{bytes_field, number_in};
 
-use crate::hub::{Hub, ms};
 use crate::links::Call;
-use crate::old::{PATIENCE, TXN, revision_in};
-use crate::repeat::Repeated;
+use crate::replay::ReplayRequest;
+use crate::shared::{Shared, ms};
+use crate::source::{CALL_TIMEOUT, TXN, header_revision};
 
-/// The most calls under way.
+/// The maximum number of calls in flight.
 const CALLS_MAX: usize = 256;
 
-pub enum Stop {
-    /// etcd has changes that are not this cluster's, or can never accept the next one.
-    Foreign(String),
-    /// Feeding starts again from etcd's revision.
-    Failed(String),
+pub enum ReplicationError {
+    /// etcd has changes that did not come from this cluster, or can never accept the next revision.
+    Diverged(String),
+    /// Reverse replication restarts from etcd's current revision.
+    Retryable(String),
 }
 
-impl<T: Into<String>> From<T> for Stop {
-    fn from(why: T) -> Stop {
-        Stop::Failed(why.into())
+impl<T: Into<String>> From<T> for ReplicationError {
+    fn from(error: T) -> ReplicationError {
+        ReplicationError::Retryable(error.into())
     }
 }
 
-pub struct Entry {
-    repeated: Repeated,
-    /// The number of its revisions that etcd has yet to confirm. There are never more calls than that.
-    left: usize,
+pub struct QueuedRequest {
+    replay: ReplayRequest,
+    /// The number of the request's revisions that etcd has not confirmed. `calls` is never longer than this.
+    unconfirmed: usize,
     calls: Vec<Call>,
     sent_at: Nanos,
-    wave: u64,
+    round: u64,
 }
 
-impl Entry {
-    pub fn new(repeated: Repeated) -> Entry {
-        Entry {
-            left: repeated.revisions.clone().count(),
-            repeated,
+impl QueuedRequest {
+    pub fn new(replay: ReplayRequest) -> QueuedRequest {
+        QueuedRequest {
+            unconfirmed: replay.revisions.clone().count(),
+            replay,
             calls: Vec::new(),
             sent_at: Nanos(0),
-            wave: 0,
+            round: 0,
         }
     }
 
-    /// The revision that a call has created, or 0 if it came too early. `None` while it has no answer.
-    fn outcome(&self, call: &Call) -> Option<Result<u64, Stop>> {
-        let Repeated { revisions, path, .. } = &self.repeated;
+    /// Returns the revision that `call` created, 0 if it executed too early, or `None` while it is pending.
+    fn outcome(&self, call: &Call) -> Option<Result<u64, ReplicationError>> {
+        let ReplayRequest { revisions, path, .. } = &self.replay;
         let first = *revisions.start();
-        let is_final = ["too large", "too many operations", "duplicate key", "larger than max"];
+        let fatal_errors = ["too large", "too many operations", "duplicate key", "larger than max"];
         Some(
-            match call.peek(|response| (*path != TXN || has_succeeded(response), revision_in(response)))? {
-                Ok((true, at)) if revisions.contains(&at) => Ok(at),
-                Ok((false, at)) if at + 1 < first => Ok(0),
-                // A request from before a lost connection may have arrived late. The next proof tells.
-                Ok((false, at)) if at >= first => Err(format!("etcd had revision {at} already").into()),
-                Ok(_) => Err(Stop::Foreign(format!(
+            match call
+                .peek(|response| (*path != TXN || has_succeeded(response), header_revision(response)))?
+            {
+                Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
+                Ok((false, revision)) if revision + 1 < first => Ok(0),
+                // A request from a lost connection may have arrived late. The next verification detects any divergence.
+                Ok((false, revision)) if revision >= first => {
+                    Err(format!("etcd had revision {revision} already").into())
+                }
+                Ok(_) => Err(ReplicationError::Diverged(format!(
                     "another client has written to etcd, or a lease has expired there, near revision {first}"
                 ))),
-                Err(failure) if is_final.iter().any(|text| failure.says(text)) => {
-                    Err(Stop::Foreign(format!("etcd refuses revision {first}: {}", failure.text)))
-                }
+                Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => Err(
+                    ReplicationError::Diverged(format!("etcd refuses revision {first}: {}", failure.text)),
+                ),
                 Err(failure) => Err(failure.into()),
             },
         )
     }
 }
 
-/// Whether the compares of a transaction have held, or those of one in its chain of alternatives.
+/// Whether the compares succeeded in a transaction or in any transaction nested in its else branch.
 fn has_succeeded(response: &[u8]) -> bool {
     let mut txn = response;
     while !txn.is_empty() && number_in(txn, 2) == 0 {
-        txn = within(within(txn, 3), 4);
+        txn = bytes_field(bytes_field(txn, 3), 4);
     }
     !txn.is_empty()
 }
 
 pub struct Sender<'a> {
-    hub: &'a Hub,
+    shared: &'a Shared,
     member: usize,
-    wave: u64,
+    round: u64,
     echo: Option<Call>,
 }
 
 impl<'a> Sender<'a> {
-    pub fn new(hub: &'a Hub, member: usize) -> Sender<'a> {
-        Sender { hub, member, wave: 0, echo: None }
+    pub fn new(shared: &'a Shared, member: usize) -> Sender<'a> {
+        Sender { shared, member, round: 0, echo: None }
     }
 
-    /// Takes the answers, and sends the next request if it may. Returns the bytes of the entries that it has removed.
-    pub fn step(&mut self, queue: &mut VecDeque<Entry>) -> Result<usize, Stop> {
-        let (mut freed, mut calls) = (0, 0);
+    /// Collects responses, and sends the next request if possible. Returns the total size of the requests removed from `queue`.
+    pub fn step(&mut self, queue: &mut VecDeque<QueuedRequest>) -> Result<usize, ReplicationError> {
+        let (mut freed_bytes, mut in_flight) = (0, 0);
         for entry in queue.iter_mut().filter(|entry| !entry.calls.is_empty()) {
-            self.take_answers(entry)?;
-            calls += entry.calls.len();
+            self.collect_responses(entry)?;
+            in_flight += entry.calls.len();
         }
-        while let Some(entry) = queue.front().filter(|entry| entry.left == 0) {
-            freed += entry.repeated.request.len();
+        while let Some(entry) = queue.front().filter(|entry| entry.unconfirmed == 0) {
+            freed_bytes += entry.replay.request.len();
             queue.pop_front();
         }
-        // An entry of an earlier wave holds up all later ones until its calls have ended.
+        // An entry from an earlier round blocks all later entries until its calls have completed.
         let next = queue
             .iter_mut()
-            .find(|entry| entry.left > 0 && (entry.calls.is_empty() || entry.wave != self.wave));
-        let (hub, member) = (self.hub, self.member);
-        if let Some(entry) = next.filter(|entry| entry.calls.is_empty() && calls < CALLS_MAX)
+            .find(|entry| entry.unconfirmed > 0 && (entry.calls.is_empty() || entry.round != self.round));
+        let (shared, member) = (self.shared, self.member);
+        if let Some(entry) = next.filter(|entry| entry.calls.is_empty() && in_flight < CALLS_MAX)
             && self.echo.as_ref().is_none_or(|echo| echo.peek(|_| ()).is_some())
-            && hub.work.borrow().fed >= Some(entry.repeated.after)
-            && hub.links.borrow().has_room(member)
+            && shared.leader.borrow().replicated_revision >= Some(entry.replay.required_revision)
+            && shared.links.borrow().has_capacity(member)
         {
-            let Repeated { path, request, .. } = &entry.repeated;
-            let send = |_| hub.begin(member, path, &[request], &hub.token.borrow(), Some(ms(10_000)));
-            self.echo = Some(hub.begin(member, "/grpc.health.v1.Health/Check", &[&[]], &[], Some(PATIENCE)));
-            (entry.calls, entry.sent_at, entry.wave) =
-                ((0..entry.left).map(send).collect(), hub.now(), self.wave);
+            let ReplayRequest { path, request, .. } = &entry.replay;
+            let send =
+                |_| shared.start_call(member, path, &[request], &shared.token.borrow(), Some(ms(10_000)));
+            self.echo = Some(shared.start_call(
+                member,
+                "/grpc.health.v1.Health/Check",
+                &[&[]],
+                &[],
+                Some(CALL_TIMEOUT),
+            ));
+            (entry.calls, entry.sent_at, entry.round) =
+                ((0..entry.unconfirmed).map(send).collect(), shared.now(), self.round);
         }
-        Ok(freed)
+        Ok(freed_bytes)
     }
 
-    fn take_answers(&mut self, entry: &mut Entry) -> Result<(), Stop> {
+    fn collect_responses(&mut self, entry: &mut QueuedRequest) -> Result<(), ReplicationError> {
         for call in std::mem::take(&mut entry.calls) {
             match entry.outcome(&call).transpose()? {
-                Some(0) => self.wave = self.wave.max(entry.wave + 1),
+                Some(0) => self.round = self.round.max(entry.round + 1),
                 Some(revision) => {
-                    entry.left -= 1;
-                    let fed = &mut self.hub.work.borrow_mut().fed;
-                    *fed = (*fed).max(Some(revision));
+                    entry.unconfirmed -= 1;
+                    let replicated = &mut self.shared.leader.borrow_mut().replicated_revision;
+                    *replicated = (*replicated).max(Some(revision));
                 }
                 None => {
-                    let patience = PATIENCE.plus(Nanos(entry.repeated.request.len() as u64 * 2000));
-                    if self.hub.is_past(entry.sent_at.plus(patience)) {
+                    let timeout = CALL_TIMEOUT.plus(Nanos(entry.replay.request.len() as u64 * 2000));
+                    if self.shared.is_past(entry.sent_at.plus(timeout)) {
                         return Err(format!("{} does not answer in time", call.url).into());
                     }
                     entry.calls.push(call);

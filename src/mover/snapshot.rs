@@ -1,17 +1,17 @@
-//! Receives and reads a snapshot of etcd. The mover and `quorate import etcd` share this.
+//! Verifies and reads an etcd snapshot. Used by the mover and by `quorate import etcd`.
 
 use std::io;
 
 use quorate_bolt::records::{self, Change, Lease, Meta};
 use quorate_bolt::{Database, Error, Source};
-use quorate_realms::kv::Past;
-use quorate_realms::kv::ops::{Permission, Record, Users};
+use quorate_realms::kv::KeyChange;
+use quorate_realms::kv::ops::{AuthSnapshot, Permission, Record};
 use ring::digest::{Context, SHA256};
 
 pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// The length of the checksum at the end of a snapshot.
-const SUM: usize = 32;
+const CHECKSUM_BYTES: usize = 32;
 
 /// A temporary file.
 pub trait Spool: Source {
@@ -23,91 +23,92 @@ impl Source for Box<dyn Spool> {
         (**self).length()
     }
 
-    fn read(&mut self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        (**self).read(offset, into)
+    fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        (**self).read(offset, buf)
     }
 }
 
 /// Checks a snapshot's checksum while the snapshot arrives.
-pub struct Checksum {
-    sum: Context,
+pub struct ChecksumVerifier {
+    hasher: Context,
     /// The last bytes so far, which may be the checksum.
-    last: Vec<u8>,
+    tail: Vec<u8>,
 }
 
-impl Default for Checksum {
-    fn default() -> Checksum {
-        Checksum { sum: Context::new(&SHA256), last: Vec::new() }
+impl Default for ChecksumVerifier {
+    fn default() -> ChecksumVerifier {
+        ChecksumVerifier { hasher: Context::new(&SHA256), tail: Vec::new() }
     }
 }
 
-impl Checksum {
-    pub fn add(&mut self, bytes: &[u8]) {
-        self.last.extend_from_slice(bytes);
-        let settled = self.last.len().saturating_sub(SUM);
-        self.sum.update(&self.last[..settled]);
-        self.last.drain(..settled);
+impl ChecksumVerifier {
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.tail.extend_from_slice(bytes);
+        let body_len = self.tail.len().saturating_sub(CHECKSUM_BYTES);
+        self.hasher.update(&self.tail[..body_len]);
+        self.tail.drain(..body_len);
     }
 
-    pub fn is_right(self) -> bool {
-        self.last == self.sum.finish().as_ref()
+    pub fn is_valid(self) -> bool {
+        self.tail == self.hasher.finish().as_ref()
     }
 }
 
 /// The id and the TTL of each lease.
-pub fn leases<S: Source>(database: &mut Database<S>) -> Result<Vec<(u64, u64)>, Error> {
-    let mut all = Vec::new();
+pub fn read_leases<S: Source>(database: &mut Database<S>) -> Result<Vec<(u64, u64)>, Error> {
+    let mut ttls = Vec::new();
     if let Some(mut leases) = database.bucket(records::LEASE)? {
-        while let Some(lease) = leases.record(Lease::decode)? {
-            all.push((lease.id, lease.ttl));
+        while let Some(lease) = leases.next_record(Lease::decode)? {
+            ttls.push((lease.id, lease.ttl));
         }
     }
-    Ok(all)
+    Ok(ttls)
 }
 
-/// The compaction revision, or 0.
-pub fn compacted<S: Source>(database: &mut Database<S>) -> Result<u64, Error> {
+/// Returns the compaction revision, or 0 if the store was never compacted.
+pub fn read_compact_revision<S: Source>(database: &mut Database<S>) -> Result<u64, Error> {
     let mut meta = Meta::default();
     if let Some(mut entries) = database.bucket(records::META)? {
-        while entries.record(|key, value| meta.take(key, value))?.is_some() {}
+        while entries.next_record(|key, value| meta.read_entry(key, value))?.is_some() {}
     }
-    Ok(meta.compacted().unwrap_or(0))
+    Ok(meta.compact_revision().unwrap_or(0))
 }
 
-pub fn users<S: Source>(database: &mut Database<S>) -> Result<Users, Error> {
+pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot, Error> {
     let mut auth = records::Auth::default();
     if let Some(mut entries) = database.bucket(records::AUTH)? {
-        while entries.record(|key, value| auth.take(key, value))?.is_some() {}
+        while entries.next_record(|key, value| auth.read_entry(key, value))?.is_some() {}
     }
-    let mut all = Users { enabled: auth.enabled, revision: auth.revision, ..Users::default() };
+    let mut snapshot =
+        AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
     if let Some(mut roles) = database.bucket(records::AUTH_ROLES)? {
-        while let Some(role) = roles.record(records::Role::decode)? {
-            let permissions = role.permissions.iter().map(|given| Permission {
-                key: given.key.to_vec(),
-                end: given.range_end.to_vec(),
-                kind: given.kind.min(2) as u8,
+        while let Some(role) = roles.next_record(records::Role::decode)? {
+            let permissions = role.permissions.iter().map(|permission| Permission {
+                key: permission.key.to_vec(),
+                end: permission.range_end.to_vec(),
+                kind: permission.kind.min(2) as u8,
             });
-            all.roles.push((role.name.to_vec(), permissions.collect()));
+            snapshot.roles.push((role.name.to_vec(), permissions.collect()));
         }
     }
     if let Some(mut users) = database.bucket(records::AUTH_USERS)? {
-        while let Some(user) = users.record(records::User::decode)? {
+        while let Some(user) = users.next_record(records::User::decode)? {
             let roles = user.roles.iter().map(|role| role.to_vec()).collect();
-            all.users.push((user.name.to_vec(), user.password.to_vec(), roles));
+            snapshot.users.push((user.name.to_vec(), user.password.to_vec(), roles));
         }
     }
-    Ok(all)
+    Ok(snapshot)
 }
 
-pub fn past<'a>(change: &Change<'a>) -> Past<'a> {
+pub fn to_key_change<'a>(change: &Change<'a>) -> KeyChange<'a> {
     let record = Record {
         key: change.key,
         value: change.value,
-        modified: change.revision.main,
-        create: change.create_revision,
+        mod_revision: change.revision.main,
+        create_revision: change.create_revision,
         version: change.version,
         lease: change.lease,
         flags: 0,
     };
-    Past::of((change.revision.main, change.revision.sub as u32), record)
+    KeyChange::new((change.revision.main, change.revision.sub as u32), record)
 }

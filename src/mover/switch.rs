@@ -1,213 +1,245 @@
-//! The two changes of leadership: `switch` from etcd to this cluster, and `back`. Each step is reported with its duration.
+//! The two changes of the primary: `switch` from etcd to this cluster, and the rollback `switch_back`. Each step is reported with
+//! its duration.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_realms::kv::source::Move;
+use quorate_realms::kv::move_state::MoveOp;
 
-use crate::desk::Order;
-use crate::hub::{Hub, Result, ms};
-use crate::{fence, follow, leases, proof, report};
+use crate::mailbox::MoveCommand;
+use crate::shared::{Result, Shared, ms};
+use crate::{fence, follow, leases, report, verification};
 
-/// How long an order waits for obstacles that pass by themselves.
+/// The maximum time that a command waits for transient blockers to clear.
 const PREPARATION_MAX: Nanos = ms(30_000);
-/// If etcd has not caught up by itself after this long, a return holds writes repeatedly, each time for `BRAKE`.
-const BRAKE_AFTER: Nanos = ms(1000);
-const BRAKE: Nanos = ms(500);
-/// With a larger backlog of revisions, braking ends at once if it is hopeless. One hold says too little about a smaller one.
+/// If etcd has not caught up after this long, a rollback throttles writes by pausing them repeatedly for `THROTTLE_PAUSE`.
+const THROTTLE_AFTER: Nanos = ms(1000);
+const THROTTLE_PAUSE: Nanos = ms(500);
+/// Above this backlog of revisions, throttling fails early if etcd is too slow to catch up. For a smaller backlog, one pause
+/// gives no reliable estimate.
 const BACKLOG_SMALL: u64 = 20_000;
 
-const UNPROVEN: &str =
+const NOT_VERIFIED: &str =
     "the proof has failed meanwhile, or a connection to etcd was lost; try again after the next proof";
 
 /// Runs one step and reports its duration.
-async fn step<T>(hub: &Hub, what: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
-    let begin = hub.now();
-    let result = task.await.map_err(|why| format!("{what}: {why}"))?;
-    hub.desk.step(what, hub.now().since(begin));
+async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
+    let start = shared.now();
+    let result = task.await.map_err(|error| format!("{name}: {error}"))?;
+    shared.mailbox.record_step(name, shared.now().since(start));
     Ok(result)
 }
 
-/// Waits until nothing stands in the way of this order.
-async fn prepare(hub: &Hub, order: Order) -> Result<()> {
-    let (end, brake_at) = (hub.now().plus(PREPARATION_MAX), hub.now().plus(BRAKE_AFTER));
-    let mut has_braked = false;
+/// Waits until `command` has no blockers. Fails on a permanent blocker or after `PREPARATION_MAX`.
+async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<()> {
+    let (deadline, throttle_at) = (shared.now().plus(PREPARATION_MAX), shared.now().plus(THROTTLE_AFTER));
+    let mut has_throttled = false;
     loop {
-        let obstacles = report::obstacles(hub, order);
-        if obstacles.is_empty() {
+        let blockers = report::find_blockers(shared, command);
+        if blockers.is_empty() {
             return Ok(());
         }
-        if hub.now() >= end || obstacles.iter().any(|obstacle| !obstacle.passes) {
-            return Err(obstacles.into_iter().map(|obstacle| obstacle.text).collect::<Vec<_>>().join("\n"));
+        if shared.now() >= deadline || blockers.iter().any(|blocker| !blocker.is_transient) {
+            return Err(blockers.into_iter().map(|blocker| blocker.text).collect::<Vec<_>>().join("\n"));
         }
-        if matches!(order, Order::Back { .. })
-            && hub.now() >= brake_at
-            && report::lags_too_far(hub)
-            && hub.work.borrow().fed.is_some()
+        if matches!(command, MoveCommand::Back { .. })
+            && shared.now() >= throttle_at
+            && report::is_lag_too_high(shared)
+            && shared.leader.borrow().replicated_revision.is_some()
         {
-            if !std::mem::replace(&mut has_braked, true) {
-                hub.desk.note(format!(
+            if !std::mem::replace(&mut has_throttled, true) {
+                shared.mailbox.add_note(format!(
                     "etcd lags: until it has caught up, writes are held for {} ms at a time",
-                    BRAKE.as_millis()
+                    THROTTLE_PAUSE.as_millis()
                 ));
             }
-            brake(hub, end).await?;
+            throttle_writes(shared, deadline).await?;
         } else {
-            hub.sleep(ms(20)).await;
+            shared.sleep(ms(20)).await;
         }
     }
 }
 
-/// Lets a slower etcd catch up: holds writes for a moment, and then lets the held ones through. Fails if etcd cannot catch up by
-/// `end` even so.
-async fn brake(hub: &Hub, end: Nanos) -> Result<()> {
-    let fed = || hub.work.borrow().fed.unwrap_or(0);
-    let (before, revision) = (fed(), hub.commit(&Move::Return).await?.revision);
-    let has_caught_up = hub.within(BRAKE, hub.until(|| fed() >= revision)).await.is_some();
-    undo(hub).await?;
-    let (done, left) = (fed().saturating_sub(before), revision.saturating_sub(fed()));
+/// Pauses writes briefly so that etcd can catch up, then resumes them. Fails if etcd is too slow to catch up by `deadline`.
+async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
+    let replicated = || shared.leader.borrow().replicated_revision.unwrap_or(0);
+    let (start_revision, revision) = (replicated(), shared.commit(&MoveOp::Return).await?.revision);
+    let has_caught_up =
+        shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated() >= revision)).await.is_some();
+    undo(shared).await?;
+    let (progress, backlog) =
+        (replicated().saturating_sub(start_revision), revision.saturating_sub(replicated()));
     if has_caught_up {
-        hub.work.borrow_mut().lag = Some(Nanos(0));
-    } else if left > BACKLOG_SMALL && left / done.max(1) > 4 * (end.since(hub.now()).0 / BRAKE.0) {
-        return Err(format!("etcd is {left} revisions behind; lower the load until it has caught up"));
+        shared.leader.borrow_mut().lag = Some(Nanos(0));
+    } else if backlog > BACKLOG_SMALL
+        && backlog / progress.max(1) > 4 * (deadline.since(shared.now()).0 / THROTTLE_PAUSE.0)
+    {
+        return Err(format!("etcd is {backlog} revisions behind; lower the load until it has caught up"));
     }
-    hub.sleep(ms(15)).await;
+    shared.sleep(ms(15)).await;
     Ok(())
 }
 
-/// If this fails, a new claim undoes the step.
-async fn undo(hub: &Hub) -> Result<()> {
-    hub.commit(&Move::Undo).await.map(drop).inspect_err(|_| hub.work.borrow_mut().owner = 0)
+/// Aborts the switch or rollback in progress. On failure, drops the claim, because the next claim also aborts it.
+async fn undo(shared: &Shared) -> Result<()> {
+    shared.commit(&MoveOp::Abort).await.map(drop).inspect_err(|_| shared.leader.borrow_mut().owner = 0)
 }
 
-/// Runs the steps during which writes are held, and undoes them if they fail.
-async fn hold_writes(hub: &Hub, pause_max: Nanos, steps: impl Future<Output = Result<()>>) -> Result<()> {
-    let late = || {
+/// Runs the steps that pause writes. Aborts them if they fail or take longer than `pause_max`.
+async fn with_writes_paused(
+    shared: &Shared,
+    pause_max: Nanos,
+    steps: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let timeout_error = || {
         Err(format!(
             "it has not completed within {} ms; try again, or raise --max-pause-ms",
             pause_max.as_millis()
         ))
     };
-    let Err(why) = hub.within(pause_max, steps).await.unwrap_or_else(late) else { return Ok(()) };
-    undo(hub).await?;
-    // The command that completes the steps may have been under way.
-    Err(format!("{why}. This cluster is {} now", report::phase_name(hub.source().phase)))
+    let Err(error) = shared.timeout(pause_max, steps).await.unwrap_or_else(timeout_error) else {
+        return Ok(());
+    };
+    undo(shared).await?;
+    // The final command may have committed before the abort, so report the actual phase.
+    Err(format!("{error}. This cluster is {} now", report::phase_name(shared.move_state().phase)))
 }
 
-/// Takes over from etcd, or rehearses that. Returns the time without writes.
-pub async fn switch(hub: &Hub, order: Order) -> Result<Nanos> {
-    let is_real = order != Order::Rehearse;
-    let pause_max = if let Order::Switch { pause_max, .. } = order { pause_max } else { PREPARATION_MAX };
-    step(hub, "checking etcd", async {
-        let held = hub.chores.take(hub).await;
-        hub.count_clients().await;
-        drop(held);
-        prepare(hub, order).await
+/// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write pause.
+pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
+    let is_real = command != MoveCommand::Rehearse;
+    let pause_max =
+        if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_MAX };
+    timed_step(shared, "checking etcd", async {
+        let guard = shared.copy_lock.lock(shared).await;
+        shared.count_clients().await;
+        drop(guard);
+        wait_until_unblocked(shared, command).await
     })
     .await?;
-    let _held = hub.chores.take(hub).await;
-    let result = take_over(hub, hub.best()?, is_real, pause_max).await;
-    if hub.source().follows() {
-        hub.work.borrow_mut().kept = None;
-        if let (Ok(member), Err(_)) = (hub.best(), &result) {
-            let fences = hub.source().fences;
-            // The tasks of the phase go on trying.
-            let _ = fence::lift(hub, member, fences).await;
-            let _ = fence::unseal(hub).await;
+    let _guard = shared.copy_lock.lock(shared).await;
+    let result = take_over(shared, shared.best_member()?, is_real, pause_max).await;
+    if shared.move_state().is_following() {
+        shared.leader.borrow_mut().lease_renewals = None;
+        if let (Ok(member), Err(_)) = (shared.best_member(), &result) {
+            let fences = shared.move_state().fences;
+            // Ignore errors, because the background tasks of the phase retry both steps.
+            let _ = fence::lift(shared, member, fences).await;
+            let _ = fence::unseal(shared).await;
         }
     }
     if !is_real {
-        report::obstacles(hub, Order::SWITCH).into_iter().for_each(|obstacle| hub.desk.note(obstacle.text));
-        if result.as_ref().is_ok_and(|pause| *pause > Order::PAUSE_MAX) {
-            hub.desk.note("a switch that takes so long is undone, unless you raise --max-pause-ms".into());
+        report::find_blockers(shared, MoveCommand::SWITCH)
+            .into_iter()
+            .for_each(|blocker| shared.mailbox.add_note(blocker.text));
+        if result.as_ref().is_ok_and(|pause| *pause > MoveCommand::PAUSE_MAX) {
+            shared
+                .mailbox
+                .add_note("a switch that takes so long is undone, unless you raise --max-pause-ms".into());
         }
     }
     result
 }
 
-async fn take_over(hub: &Hub, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
-    let contact = proof::proven(hub, member).ok_or(UNPROVEN)?;
-    let seals = is_real && !hub.view().has_users;
-    if seals {
-        step(hub, "preparing the seal", fence::prepare_seal(hub, member)).await?;
+async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
+    let connection = verification::verified_connection(shared, member).ok_or(NOT_VERIFIED)?;
+    let needs_seal = is_real && !shared.view().is_auth_enabled;
+    if needs_seal {
+        timed_step(shared, "preparing the seal", fence::prepare_seal(shared, member)).await?;
     }
-    // A lease that has expired on etcd, but is not revoked yet, would be revoked there as soon as the fence is lifted.
-    step(hub, if is_real { "renewing all leases" } else { "copying all leases" }, async {
-        follow::copy_compaction(hub, member).await?;
-        let listed = leases::copy(hub, member).await?;
+    // Renew the leases before the fence. Otherwise etcd would revoke any expired lease as soon as the fence is lifted.
+    timed_step(shared, if is_real { "renewing all leases" } else { "copying all leases" }, async {
+        follow::copy_compaction(shared, member).await?;
+        let etcd_leases = leases::copy(shared, member).await?;
         if is_real {
-            leases::keep(hub, &listed);
-            hub.within(PREPARATION_MAX, leases::await_renewals(hub))
+            leases::keep_alive(shared, &etcd_leases);
+            shared
+                .timeout(PREPARATION_MAX, leases::await_renewals(shared))
                 .await
                 .ok_or("etcd does not answer in time")?;
         }
         Ok(())
     })
     .await?;
-    let begin = hub.now();
-    hold_writes(hub, pause_max, async {
-        step(hub, "holding writes", hub.commit(if is_real { &Move::Fence } else { &Move::Look })).await?;
-        let number = hub.source().fences;
+    let start = shared.now();
+    with_writes_paused(shared, pause_max, async {
+        timed_step(
+            shared,
+            "holding writes",
+            shared.commit(if is_real { &MoveOp::Fence } else { &MoveOp::GetState }),
+        )
+        .await?;
+        let fence_number = shared.move_state().fences;
         let revision = match is_real {
-            true => step(hub, "fencing etcd", fence::raise(hub, member, number)).await?,
-            false => step(hub, "asking etcd in place of the fence", fence::pretend(hub, member)).await?,
+            true => timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?,
+            false => {
+                timed_step(shared, "asking etcd in place of the fence", fence::dry_run(shared, member))
+                    .await?
+            }
         };
-        step(hub, &format!("catching up to revision {revision}"), async {
-            hub.until(|| hub.view().revision >= revision).await;
+        timed_step(shared, &format!("catching up to revision {revision}"), async {
+            shared.wait_until(|| shared.view().revision >= revision).await;
             Ok(())
         })
         .await?;
-        step(hub, "copying the last leases", async {
+        timed_step(shared, "copying the last leases", async {
             if !planted::is(Bug::SkipLastLeases) {
-                let listed = leases::copy(hub, member).await?;
-                is_real.then(|| leases::keep(hub, &listed));
+                let etcd_leases = leases::copy(shared, member).await?;
+                is_real.then(|| leases::keep_alive(shared, &etcd_leases));
             }
-            follow::copy_compaction(hub, member).await?;
-            match follow::has_same_users(hub, member).await? {
+            follow::copy_compaction(shared, member).await?;
+            match follow::has_same_users(shared, member).await? {
                 true => Ok(()),
                 false => Err("etcd's users have just changed; try again".to_owned()),
             }
         })
         .await?;
-        if proof::proven(hub, member) != Some(contact) {
-            return Err(UNPROVEN.into());
+        if verification::verified_connection(shared, member) != Some(connection) {
+            return Err(NOT_VERIFIED.into());
         }
-        if seals {
-            step(hub, "sealing etcd", fence::seal(hub, member)).await?;
-            // The seal may end the watch, which is no longer needed.
-            if hub.links.borrow().shared_id(member) != Some(contact.link) {
-                return Err(UNPROVEN.into());
+        if needs_seal {
+            timed_step(shared, "sealing etcd", fence::seal(shared, member)).await?;
+            // Check only the connection, because the seal may end the watch, which is no longer needed.
+            if shared.links.borrow().shared_id(member) != Some(connection.link) {
+                return Err(NOT_VERIFIED.into());
             }
         }
-        let last = if is_real { Move::Lead { revision } } else { Move::Look };
-        step(hub, "taking over", hub.commit(&last)).await.map(drop)
+        let final_op = if is_real { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
+        timed_step(shared, "taking over", shared.commit(&final_op)).await.map(drop)
     })
     .await?;
-    Ok(hub.now().since(begin))
+    Ok(shared.now().since(start))
 }
 
-/// Lets etcd lead again. Returns the time without writes.
-pub async fn back(hub: &Hub, pause_max: Nanos) -> Result<Nanos> {
-    step(hub, "waiting for etcd to catch up", prepare(hub, Order::BACK)).await?;
-    let (member, begin) = (hub.best()?, hub.now());
-    hold_writes(hub, pause_max, async {
-        step(hub, "holding writes", hub.commit(&Move::Return)).await?;
-        let revision = step(hub, "sending the last changes and leases", async {
-            let number = hub.work.borrow().settles + 1;
-            hub.work.borrow_mut().settles = number;
-            Ok(hub.find(|| Some(hub.work.borrow().settled).filter(|settled| settled.0 >= number)).await.1)
+/// Makes etcd the primary again. Returns the duration of the write pause.
+pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
+    timed_step(shared, "waiting for etcd to catch up", wait_until_unblocked(shared, MoveCommand::BACK))
+        .await?;
+    let (member, start) = (shared.best_member()?, shared.now());
+    with_writes_paused(shared, pause_max, async {
+        timed_step(shared, "holding writes", shared.commit(&MoveOp::Return)).await?;
+        let revision = timed_step(shared, "sending the last changes and leases", async {
+            let sync_request = shared.leader.borrow().lease_sync_requests + 1;
+            shared.leader.borrow_mut().lease_sync_requests = sync_request;
+            Ok(shared
+                .wait_for(|| {
+                    Some(shared.leader.borrow().last_lease_sync).filter(|sync| sync.0 >= sync_request)
+                })
+                .await
+                .1)
         })
         .await?;
-        step(hub, &format!("handing over at revision {revision}"), async {
-            let is_same = hub.revision(member).await? == revision || planted::is(Bug::WriteWhileReturning);
-            if !is_same || proof::proven(hub, member).is_none() {
+        timed_step(shared, &format!("handing over at revision {revision}"), async {
+            let is_same =
+                shared.source_revision(member).await? == revision || planted::is(Bug::WriteWhileReturning);
+            if !is_same || verification::verified_connection(shared, member).is_none() {
                 return Err("etcd's data is in doubt; try again after the next proof".into());
             }
-            hub.commit(&Move::HandBack { revision }).await.map(drop)
+            shared.commit(&MoveOp::HandBack { revision }).await.map(drop)
         })
         .await
     })
     .await?;
-    let opened = step(hub, "opening etcd to clients", fence::open(hub, member)).await;
-    opened.map_err(|why| format!("{why}. etcd leads, and writes resume as soon as it answers"))?;
-    Ok(hub.now().since(begin))
+    let result = timed_step(shared, "opening etcd to clients", fence::disable_auth(shared, member)).await;
+    result.map_err(|error| format!("{error}. etcd leads, and writes resume as soon as it answers"))?;
+    Ok(shared.now().since(start))
 }

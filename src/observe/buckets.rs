@@ -1,4 +1,4 @@
-//! Histograms with fixed bounds, as tools for other systems expect them.
+//! Histograms with fixed buckets, for compatibility with the monitoring tools of other systems.
 
 use quorate_base::Nanos;
 
@@ -8,19 +8,19 @@ use crate::Counter;
 #[derive(Debug)]
 pub struct Buckets {
     bounds: &'static [Nanos],
-    /// The last one counts durations above all bounds.
+    /// One counter per bound, plus a final overflow bucket.
     counts: Box<[Counter]>,
-    nanos: Counter,
+    sum_nanos: Counter,
 }
 
 /// The bounds double from a millisecond to 65 seconds.
 impl Default for Buckets {
     fn default() -> Buckets {
         const BOUNDS: &[Nanos] = &{
-            let (mut bounds, mut at) = ([Nanos(0); 17], 0);
-            while at < bounds.len() {
-                bounds[at] = Nanos(1_000_000 << at);
-                at += 1;
+            let (mut bounds, mut index) = ([Nanos(0); 17], 0);
+            while index < bounds.len() {
+                bounds[index] = Nanos(1_000_000 << index);
+                index += 1;
             }
             bounds
         };
@@ -31,28 +31,35 @@ impl Default for Buckets {
 impl Buckets {
     pub fn new(bounds: &'static [Nanos]) -> Buckets {
         let counts = (0..=bounds.len()).map(|_| Counter::default()).collect();
-        Buckets { bounds, counts, nanos: Counter::default() }
+        Buckets { bounds, counts, sum_nanos: Counter::default() }
     }
 
-    pub fn record(&self, span: Nanos) {
-        let place = self.bounds.iter().position(|bound| span <= *bound).unwrap_or(self.bounds.len());
-        self.counts[place].add(1);
-        self.nanos.add(span.0);
+    pub fn record(&self, duration: Nanos) {
+        let index = self.bounds.iter().position(|bound| duration <= *bound).unwrap_or(self.bounds.len());
+        self.counts[index].add(1);
+        self.sum_nanos.add(duration.0);
     }
 
-    /// Sums up histograms with the same bounds. Returns each bound in seconds with the number of durations up to it,
-    /// then the total number and the sum in seconds.
-    pub fn read<'a>(all: impl Iterator<Item = &'a Buckets> + Clone) -> (Vec<(f64, u64)>, u64, f64) {
-        let bounds = all.clone().next().map_or(&[][..], |first| first.bounds);
-        let count = |place: usize| all.clone().map(|one| one.counts[place].read()).sum::<u64>();
-        let mut sum = 0;
-        let mut within = |place: usize| {
-            sum += count(place);
-            sum
+    /// Merges histograms that have the same bounds. Returns the cumulative count for each bound (in seconds), the total count,
+    /// and the sum in seconds.
+    pub fn aggregate<'a>(
+        histograms: impl Iterator<Item = &'a Buckets> + Clone,
+    ) -> (Vec<(f64, u64)>, u64, f64) {
+        let bounds = histograms.clone().next().map_or(&[][..], |first| first.bounds);
+        let count =
+            |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
+        let mut running_total = 0;
+        let mut cumulative_count = |index: usize| {
+            running_total += count(index);
+            running_total
         };
-        let read = bounds.iter().enumerate().map(|(at, bound)| (bound.0 as f64 / 1e9, within(at))).collect();
-        let total = if bounds.is_empty() { 0 } else { within(bounds.len()) };
-        (read, total, all.map(|one| one.nanos.read()).sum::<u64>() as f64 / 1e9)
+        let buckets = bounds
+            .iter()
+            .enumerate()
+            .map(|(index, bound)| (bound.0 as f64 / 1e9, cumulative_count(index)))
+            .collect();
+        let total = if bounds.is_empty() { 0 } else { cumulative_count(bounds.len()) };
+        (buckets, total, histograms.map(|histogram| histogram.sum_nanos.read()).sum::<u64>() as f64 / 1e9)
     }
 }
 
@@ -63,11 +70,11 @@ mod tests {
     #[test]
     fn bucket_counts_are_cumulative() {
         const BOUNDS: &[Nanos] = &[Nanos(1_000_000_000), Nanos(2_000_000_000)];
-        let both = [Buckets::new(BOUNDS), Buckets::new(BOUNDS)];
-        for (one, seconds) in [(0, 1), (0, 2), (1, 2), (1, 7)] {
-            both[one].record(Nanos(seconds * 1_000_000_000));
+        let histograms = [Buckets::new(BOUNDS), Buckets::new(BOUNDS)];
+        for (index, seconds) in [(0, 1), (0, 2), (1, 2), (1, 7)] {
+            histograms[index].record(Nanos(seconds * 1_000_000_000));
         }
-        assert_eq!(Buckets::read(both.iter()), (vec![(1.0, 1), (2.0, 3)], 4, 12.0));
-        assert_eq!(Buckets::read([].iter()), (vec![], 0, 0.0));
+        assert_eq!(Buckets::aggregate(histograms.iter()), (vec![(1.0, 1), (2.0, 3)], 4, 12.0));
+        assert_eq!(Buckets::aggregate([].iter()), (vec![], 0, 0.0));
     }
 }

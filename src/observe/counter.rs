@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Increased by one thread only, so that no atomic read-modify-write is needed; readable by any thread.
+/// A counter with a single writer, which avoids atomic read-modify-write instructions. Any thread may read it.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -11,7 +11,7 @@ impl Counter {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// For gauges, whose value can also fall.
+    /// Sets the value of a gauge.
     pub fn set(&self, n: u64) {
         self.0.store(n, Ordering::Relaxed);
     }
@@ -40,8 +40,8 @@ macro_rules! counters {
 
         impl $name {
             /// All counters, in the order of their declaration.
-            pub fn all(&self) -> impl Iterator<Item = $crate::Number> {
-                [$($crate::Number {
+            pub fn all(&self) -> impl Iterator<Item = $crate::Metric> {
+                [$($crate::Metric {
                     name: stringify!($field),
                     help: $help.trim_ascii(),
                     kind: $crate::Kind::$kind,
@@ -54,7 +54,7 @@ macro_rules! counters {
 
 /// A counter's value with its name and help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Number {
+pub struct Metric {
     pub name: &'static str,
     pub help: &'static str,
     pub kind: Kind,
@@ -66,7 +66,7 @@ counters!(
     LoopCounters {
         /// Times that the thread slept.
         parks: Total,
-        /// Rounds of events and turns.
+        /// Iterations of the event loop.
         rounds: Total,
         /// Rounds that took longer than 100 ms.
         long_rounds: Total,
@@ -76,7 +76,7 @@ counters!(
         enters: Total,
         /// Connections accepted.
         accepted: Total,
-        /// Connections refused because the table was full.
+        /// Connections rejected because the connection table was full.
         accepts_refused: Total,
         /// Failures of accept, such as too many open files.
         accept_faults: Total,

@@ -5,20 +5,20 @@ use std::sync::{Arc, Mutex};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 
-/// How far the readers' copy may lag: a small part of a second, which is the interval of the dashboard.
-const PUBLISH_EVERY: Nanos = Nanos(100_000_000);
+/// The maximum staleness of the published histogram. It is well below the dashboard's refresh interval of one second.
+const PUBLISH_INTERVAL: Nanos = Nanos(100_000_000);
 
-/// With two digits, values are accurate to 1 % and a histogram takes 20 KiB. The limit of a minute is longer than any
-/// request waits.
-fn empty() -> Histogram<u64> {
+/// With two significant digits, values are accurate to 1 % and a histogram takes 20 KiB. No request waits as long as the upper
+/// bound of one minute.
+fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("sane bounds")
 }
 
-/// The readers' copy, in nanoseconds.
+/// The published copy of a [`Latency`] histogram, in nanoseconds.
 #[derive(Clone)]
-pub struct Published(Arc<Mutex<Histogram<u64>>>);
+pub struct SharedHistogram(Arc<Mutex<Histogram<u64>>>);
 
-impl Published {
+impl SharedHistogram {
     pub fn read(&self) -> Histogram<u64> {
         self.0.lock().expect("the lock is not poisoned").clone()
     }
@@ -29,51 +29,55 @@ impl Published {
     }
 }
 
-/// The recording side: `record` touches only memory of its own.
+/// A latency recorder. `record` writes to a private histogram and takes no lock.
 pub struct Latency {
-    fresh: Histogram<u64>,
-    published: Published,
-    due: Nanos,
+    unpublished: Histogram<u64>,
+    published: SharedHistogram,
+    next_publish: Nanos,
 }
 
 impl Default for Latency {
     fn default() -> Latency {
-        Latency { fresh: empty(), published: Published(Arc::new(Mutex::new(empty()))), due: Nanos(0) }
+        Latency {
+            unpublished: new_histogram(),
+            published: SharedHistogram(Arc::new(Mutex::new(new_histogram()))),
+            next_publish: Nanos(0),
+        }
     }
 }
 
 impl Latency {
-    pub fn record(&mut self, span: Nanos) {
-        self.fresh.saturating_record(span.0);
+    pub fn record(&mut self, duration: Nanos) {
+        self.unpublished.saturating_record(duration.0);
     }
 
     /// Records `count` operations of the same duration.
-    pub fn record_n(&mut self, span: Nanos, count: u64) {
-        self.fresh.saturating_record_n(span.0, count);
+    pub fn record_n(&mut self, duration: Nanos, count: u64) {
+        self.unpublished.saturating_record_n(duration.0, count);
     }
 
-    /// Passes the recorded durations to the readers, at most ten times a second, and never waits for them. Returns
-    /// when it should be called again; `Nanos::MAX` if nothing is left to pass on.
+    /// Publishes the recorded durations, at most ten times a second and without blocking. Returns the deadline for the next call,
+    /// or `Nanos::MAX` if nothing is left to publish.
     #[inline]
     pub fn publish(&mut self, now: Nanos) -> Nanos {
-        match self.fresh.is_empty() {
+        match self.unpublished.is_empty() {
             true => Nanos::MAX,
-            false if now < self.due => self.due,
-            false => self.hand_over(now),
+            false if now < self.next_publish => self.next_publish,
+            false => self.try_publish(now),
         }
     }
 
-    fn hand_over(&mut self, now: Nanos) -> Nanos {
-        self.due = now.plus(PUBLISH_EVERY);
+    fn try_publish(&mut self, now: Nanos) -> Nanos {
+        self.next_publish = now.plus(PUBLISH_INTERVAL);
         if let Ok(mut published) = self.published.0.try_lock() {
-            published.add(&self.fresh).expect("the same bounds");
-            self.fresh.reset();
+            published.add(&self.unpublished).expect("the same bounds");
+            self.unpublished.reset();
             return Nanos::MAX;
         }
-        self.due
+        self.next_publish
     }
 
-    pub fn published(&self) -> Published {
+    pub fn published(&self) -> SharedHistogram {
         self.published.clone()
     }
 }
@@ -92,9 +96,9 @@ mod tests {
         assert_eq!(latency.publish(Nanos(6)), Nanos::MAX);
         assert_eq!(reader.read().len(), 4);
         latency.record(Nanos(7_000));
-        assert_eq!(latency.publish(Nanos(7)), Nanos(6).plus(PUBLISH_EVERY), "published too soon");
-        let held = latency.published.0.clone();
-        let guard = held.lock().unwrap();
+        assert_eq!(latency.publish(Nanos(7)), Nanos(6).plus(PUBLISH_INTERVAL), "published too soon");
+        let mutex = latency.published.0.clone();
+        let guard = mutex.lock().unwrap();
         assert!(latency.publish(Nanos(2_000_000_000)) < Nanos::MAX, "published under a reader's lock");
         drop(guard);
         latency.publish(Nanos(4_000_000_000));

@@ -1,24 +1,24 @@
 //! Metrics, traces and helpers for logging. This crate reads no clock: callers pass in the time.
 //!
 //! Start with [`Counter`], which one thread updates and any thread reads. [`Latency`] and [`Buckets`] are histograms, and
-//! [`Text`] renders metrics in the format of Prometheus. [`Traces`] keeps the timings of recent and slow batches.
+//! [`MetricsWriter`] renders metrics in the format of Prometheus. [`Traces`] keeps the timings of recent and slow batches.
 //! [`Throttle`] limits repeated log lines, and [`audit`] writes the audit log.
 
 pub mod audit;
 mod buckets;
 mod counter;
 mod latency;
-pub mod lines;
+pub mod recent_log;
 mod spans;
 mod text;
 mod throttle;
 mod traces;
 
-pub use audit::{Act, Audit};
+pub use audit::{Audit, AuditEvent};
 pub use buckets::Buckets;
-pub use counter::{Counter, Kind, LoopCounters, Number};
-pub use latency::{Latency, Published};
-pub use spans::Spans;
-pub use text::Text;
+pub use counter::{Counter, Kind, LoopCounters, Metric};
+pub use latency::{Latency, SharedHistogram};
+pub use spans::LatencyTracker;
+pub use text::MetricsWriter;
 pub use throttle::Throttle;
-pub use traces::{Step, Trace, Traces, Wanted};
+pub use traces::{Step, Trace, TraceQuery, Traces};

@@ -5,62 +5,61 @@ use std::fmt;
 
 use quorate_base::Nanos;
 
-use crate::{Latency, Published};
+use crate::{Latency, SharedHistogram};
 
-/// The maximum number of operations followed at a time; further ones are not measured.
-const OPEN_MAX: usize = 4096;
+/// The maximum number of operations tracked at once. Further operations are not measured.
+const IN_FLIGHT_MAX: usize = 4096;
 
 #[derive(Default)]
-pub struct Spans {
+pub struct LatencyTracker {
     latency: Latency,
-    open: VecDeque<(u64, Nanos)>,
+    in_flight: VecDeque<(u64, Nanos)>,
 }
 
-impl Spans {
+impl LatencyTracker {
     pub fn begin(&mut self, number: u64, now: Nanos) {
-        // A number that is not above the last one replaces the operations from that number on: they were
-        // dropped.
-        while self.open.back().is_some_and(|(open, _)| *open >= number) {
-            self.open.pop_back();
+        // A reused number means that the operations from that number on were dropped.
+        while self.in_flight.back().is_some_and(|(last, _)| *last >= number) {
+            self.in_flight.pop_back();
         }
-        if self.open.len() < OPEN_MAX {
-            self.open.push_back((number, now));
+        if self.in_flight.len() < IN_FLIGHT_MAX {
+            self.in_flight.push_back((number, now));
         }
     }
 
-    /// All operations up to `upto` have ended.
+    /// Ends all operations up to and including `upto`, and records their durations.
     pub fn end(&mut self, upto: u64, now: Nanos) {
-        while let Some(&(open, since)) = self.open.front()
-            && open <= upto
+        while let Some(&(number, start)) = self.in_flight.front()
+            && number <= upto
         {
-            self.latency.record(now.since(since));
-            self.open.pop_front();
+            self.latency.record(now.since(start));
+            self.in_flight.pop_front();
         }
     }
 
-    /// The operation that has been open for longest, and its start.
+    /// The number and start time of the oldest operation in flight.
     pub fn oldest(&self) -> Option<(u64, Nanos)> {
-        self.open.front().copied()
+        self.in_flight.front().copied()
     }
 
-    /// Drops the open operations: they will never end.
-    pub fn forget(&mut self) {
-        self.open.clear();
+    /// Discards the operations in flight without recording them.
+    pub fn clear(&mut self) {
+        self.in_flight.clear();
     }
 
-    /// Returns when it should be called again.
+    /// Publishes the recorded durations and returns the deadline for the next call.
     pub fn publish(&mut self, now: Nanos) -> Nanos {
         self.latency.publish(now)
     }
 
-    pub fn published(&self) -> Published {
+    pub fn published(&self) -> SharedHistogram {
         self.latency.published()
     }
 }
 
-impl fmt::Debug for Spans {
+impl fmt::Debug for LatencyTracker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Spans({} open)", self.open.len())
+        write!(f, "Spans({} open)", self.in_flight.len())
     }
 }
 
@@ -70,15 +69,16 @@ mod tests {
 
     #[test]
     fn only_completed_spans_are_recorded() {
-        let mut spans = Spans::default();
+        let mut spans = LatencyTracker::default();
         (1..=5).for_each(|n| spans.begin(n, Nanos(n * 1_000_000)));
         spans.end(2, Nanos(7_000_000));
-        spans.begin(4, Nanos(8_000_000)); // 4 and 5 were cut from the log.
+        spans.begin(4, Nanos(8_000_000)); // 4 and 5 were truncated from the log.
         spans.end(9, Nanos(9_000_000));
         spans.publish(Nanos(1));
-        let told = spans.published().read();
-        let mut spans: Vec<u64> = told.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
+        let histogram = spans.published().read();
+        let mut spans: Vec<u64> =
+            histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
         spans.dedup();
-        assert_eq!((told.len(), spans), (4, vec![1, 5, 6]));
+        assert_eq!((histogram.len(), spans), (4, vec![1, 5, 6]));
     }
 }

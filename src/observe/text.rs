@@ -6,47 +6,47 @@ use std::fmt::{Display, Write};
 
 use hdrhistogram::Histogram;
 
-use crate::{Buckets, Kind, Number, Published};
+use crate::{Buckets, Kind, Metric, SharedHistogram};
 
-/// Metrics as text. Samples of one name are grouped, even if they are added separately.
+/// Renders metrics as text. Samples of one name are grouped, even if they are added separately.
 #[derive(Default)]
-pub struct Text {
+pub struct MetricsWriter {
     families: Vec<Family>,
-    places: BTreeMap<String, usize>,
+    family_indexes: BTreeMap<String, usize>,
 }
 
 /// All samples of one name, with their help and type.
 struct Family {
-    head: String,
+    header: String,
     samples: String,
 }
 
-impl Text {
-    pub fn number(&mut self, prefix: &str, number: Number, labels: &[(&str, &str)]) {
-        match number.kind {
+impl MetricsWriter {
+    pub fn metric(&mut self, prefix: &str, metric: Metric, labels: &[(&str, &str)]) {
+        match metric.kind {
             Kind::Total => {
-                let name = format!("quorate_{prefix}_{}_total", number.name);
-                let family = self.family(&name, number.help, "counter");
-                sample(family, &name, labels, number.value);
+                let name = format!("quorate_{prefix}_{}_total", metric.name);
+                let family = self.family(&name, metric.help, "counter");
+                write_sample(family, &name, labels, metric.value);
             }
             Kind::Gauge => {
-                self.gauge(&format!("{prefix}_{}", number.name), number.help, labels, number.value)
+                self.gauge(&format!("{prefix}_{}", metric.name), metric.help, labels, metric.value)
             }
         }
     }
 
     pub fn gauge(&mut self, name: &str, help: &str, labels: &[(&str, &str)], value: impl Display) {
         let name = format!("quorate_{name}");
-        sample(self.family(&name, help, "gauge"), &name, labels, value);
+        write_sample(self.family(&name, help, "gauge"), &name, labels, value);
     }
 
     /// A gauge without our prefix, under the name that another system's tools expect.
-    pub fn foreign(&mut self, name: &str, help: &str, value: impl Display) {
-        self.named(Kind::Gauge, name, help, &[], value);
+    pub fn unprefixed_gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.unprefixed(Kind::Gauge, name, help, &[], value);
     }
 
-    /// The same with labels, for either kind.
-    pub fn named(
+    /// Writes a counter or gauge with labels and without the `quorate_` prefix.
+    pub fn unprefixed(
         &mut self,
         kind: Kind,
         name: &str,
@@ -55,57 +55,57 @@ impl Text {
         value: impl Display,
     ) {
         let kind = if kind == Kind::Total { "counter" } else { "gauge" };
-        sample(self.family(name, help, kind), name, labels, value);
+        write_sample(self.family(name, help, kind), name, labels, value);
     }
 
     /// A histogram with the bounds that etcd's tools expect: from a millisecond to eight seconds.
-    pub fn buckets(&mut self, name: &str, help: &str, latency: &Published) {
+    pub fn etcd_histogram(&mut self, name: &str, help: &str, latency: &SharedHistogram) {
         self.histogram(name, help, &[], (0..14).map(|shift| 1_000_000 << shift), latency);
     }
 
-    /// A histogram of quorate's own: from 64 microseconds to eight seconds.
-    pub fn latency(&mut self, name: &str, help: &str, labels: &[(&str, &str)], latency: &Published) {
+    /// Writes a `quorate_` latency histogram, with buckets from 64 microseconds to eight seconds.
+    pub fn latency(&mut self, name: &str, help: &str, labels: &[(&str, &str)], latency: &SharedHistogram) {
         let name = format!("quorate_{name}_seconds");
         self.histogram(&name, help, labels, (6..24).map(|shift| 1_000 << shift), latency);
     }
 
-    /// Writes a histogram in seconds: for each bound (in nanoseconds), the number of durations up to it.
+    /// Writes a cumulative histogram in seconds. `bounds` are in nanoseconds.
     fn histogram(
         &mut self,
         name: &str,
         help: &str,
         labels: &[(&str, &str)],
         bounds: impl Iterator<Item = u64>,
-        latency: &Published,
+        latency: &SharedHistogram,
     ) {
         let (histogram, family) = (latency.read(), self.family(name, help, "histogram"));
         let bucket = format!("{name}_bucket");
         for bound in bounds {
             let le = (bound as f64 / 1e9).to_string();
             let count = histogram.count_between(0, bound);
-            sample(family, &bucket, &[labels, &[("le", &le)]].concat(), count);
+            write_sample(family, &bucket, &[labels, &[("le", &le)]].concat(), count);
         }
-        sample(family, &bucket, &[labels, &[("le", "+Inf")]].concat(), histogram.len());
-        sample(family, &format!("{name}_sum"), labels, sum(&histogram));
-        sample(family, &format!("{name}_count"), labels, histogram.len());
+        write_sample(family, &bucket, &[labels, &[("le", "+Inf")]].concat(), histogram.len());
+        write_sample(family, &format!("{name}_sum"), labels, sum_seconds(&histogram));
+        write_sample(family, &format!("{name}_count"), labels, histogram.len());
     }
 
     /// Writes several histograms with the same fixed bounds as one. Writes nothing if nothing was recorded.
-    pub fn bounded<'a>(
+    pub fn merged_histogram<'a>(
         &mut self,
         name: &str,
         help: &str,
         labels: &[(&str, &str)],
-        all: impl Iterator<Item = &'a Buckets> + Clone,
+        histograms: impl Iterator<Item = &'a Buckets> + Clone,
     ) {
-        let read = Buckets::read(all);
-        if read.1 > 0 {
-            self.cumulative(name, help, labels, read);
+        let aggregate = Buckets::aggregate(histograms);
+        if aggregate.1 > 0 {
+            self.cumulative_histogram(name, help, labels, aggregate);
         }
     }
 
     /// Writes a histogram from its bounds with their cumulative counts, its total count and its sum.
-    pub fn cumulative(
+    pub fn cumulative_histogram(
         &mut self,
         name: &str,
         help: &str,
@@ -115,33 +115,33 @@ impl Text {
         let (family, bucket) = (self.family(name, help, "histogram"), format!("{name}_bucket"));
         let bounds = bounds.into_iter().map(|(bound, count)| (bound.to_string(), count));
         for (bound, count) in bounds.chain([("+Inf".into(), count)]) {
-            sample(family, &bucket, &[labels, &[("le", &bound)]].concat(), count);
+            write_sample(family, &bucket, &[labels, &[("le", &bound)]].concat(), count);
         }
-        sample(family, &format!("{name}_sum"), labels, sum);
-        sample(family, &format!("{name}_count"), labels, count);
+        write_sample(family, &format!("{name}_sum"), labels, sum);
+        write_sample(family, &format!("{name}_count"), labels, count);
     }
 
     pub fn finish(self) -> String {
-        self.families.into_iter().map(|family| family.head + &family.samples).collect()
+        self.families.into_iter().map(|family| family.header + &family.samples).collect()
     }
 
     fn family(&mut self, name: &str, help: &str, kind: &str) -> &mut Family {
-        let place = *self.places.entry(name.to_owned()).or_insert(self.families.len());
-        if place == self.families.len() {
-            let head = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-            self.families.push(Family { head, samples: String::new() });
+        let index = *self.family_indexes.entry(name.to_owned()).or_insert(self.families.len());
+        if index == self.families.len() {
+            let header = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+            self.families.push(Family { header, samples: String::new() });
         }
-        &mut self.families[place]
+        &mut self.families[index]
     }
 }
 
 /// The sum of all durations in seconds.
-fn sum(histogram: &Histogram<u64>) -> f64 {
-    let all = histogram.iter_recorded();
-    all.map(|v| v.value_iterated_to() as f64 * v.count_at_value() as f64).sum::<f64>() / 1e9
+fn sum_seconds(histogram: &Histogram<u64>) -> f64 {
+    let values = histogram.iter_recorded();
+    values.map(|v| v.value_iterated_to() as f64 * v.count_at_value() as f64).sum::<f64>() / 1e9
 }
 
-fn sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value: impl Display) {
+fn write_sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value: impl Display) {
     let out = &mut family.samples;
     out.push_str(name);
     for (n, (key, text)) in labels.iter().enumerate() {
@@ -162,28 +162,30 @@ mod tests {
 
     #[test]
     fn the_output_is_in_prometheus_text_format() {
-        let mut text = Text::default();
-        let number = Number { name: "parks", help: "Times.", kind: Kind::Total, value: 3 };
-        text.number("loop", number, &[("loop", "a\"b")]);
+        let mut text = MetricsWriter::default();
+        let metric = Metric { name: "parks", help: "Times.", kind: Kind::Total, value: 3 };
+        text.metric("loop", metric, &[("loop", "a\"b")]);
         text.gauge("epoch", "Reign.", &[], 7);
-        text.number("loop", Number { value: 4, ..number }, &[("loop", "c")]);
+        text.metric("loop", Metric { value: 4, ..metric }, &[("loop", "c")]);
         let mut latency = Latency::default();
         latency.record_n(Nanos(2_000_000), 10);
         latency.publish(Nanos(1));
         text.latency("write", "Writes.", &[("door", "zk")], &latency.published());
         let text = text.finish();
-        let wanted = "# HELP quorate_loop_parks_total Times.\n# TYPE quorate_loop_parks_total counter\n\
+        let expected = "# HELP quorate_loop_parks_total Times.\n# TYPE quorate_loop_parks_total counter\n\
                       quorate_loop_parks_total{loop=\"a\\\"b\"} 3\nquorate_loop_parks_total{loop=\"c\"} 4\n\
                       # HELP quorate_epoch Reign.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
                       # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
-        assert!(text.starts_with(wanted), "{text}");
-        let within = |le: &str| format!("quorate_write_seconds_bucket{{door=\"zk\",le=\"{le}\"}}");
-        for line in [within("0.001024") + " 0", within("0.004096") + " 10", within("+Inf") + " 10"] {
+        assert!(text.starts_with(expected), "{text}");
+        let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{door=\"zk\",le=\"{le}\"}}");
+        for line in
+            [bucket_name("0.001024") + " 0", bucket_name("0.004096") + " 10", bucket_name("+Inf") + " 10"]
+        {
             assert!(text.contains(&line), "{text}");
         }
         assert!(text.ends_with("quorate_write_seconds_count{door=\"zk\"} 10\n"), "{text}");
-        let mut text = Text::default();
-        text.buckets("fsync_seconds", "Syncs.", &latency.published());
+        let mut text = MetricsWriter::default();
+        text.etcd_histogram("fsync_seconds", "Syncs.", &latency.published());
         let text = text.finish();
         for line in ["{le=\"0.001\"} 0", "{le=\"0.004\"} 10", "{le=\"8.192\"} 10", "{le=\"+Inf\"} 10"] {
             assert!(text.contains(&format!("fsync_seconds_bucket{line}\n")), "{text}");

@@ -5,16 +5,16 @@ use std::collections::VecDeque;
 
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 
-/// The maximum number of batches followed at a time.
-const OPEN_MAX: usize = 256;
+/// The maximum number of batches traced at once.
+const IN_FLIGHT_MAX: usize = 256;
 /// How many followers' acknowledgements are recorded.
-const FOLLOWERS: usize = 6;
-const LAST: usize = 64;
-/// The slowest batches kept of each minute.
-const SLOWEST: usize = 10;
-const MINUTES: usize = 60;
+const FOLLOWERS_MAX: usize = 6;
+const RECENT_MAX: usize = 64;
+/// The number of slowest batches kept per minute.
+const SLOWEST_MAX: usize = 10;
+const MINUTES_MAX: usize = 60;
 
-/// One batch at one node. Its durations are measured from when this node proposed it, or received it from the leader.
+/// The timings of one batch on one node, measured from when the node proposed the batch or received it from the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     pub index: Index,
@@ -23,28 +23,28 @@ pub struct Trace {
     pub wall_ms: u64,
     pub commands: u32,
     pub bytes: u32,
-    /// This node proposed it.
-    pub leads: bool,
-    /// How long the first of its commands had waited to be proposed.
-    pub waited: Nanos,
-    /// Until it was durable on this node's disk.
-    pub durable: Option<Nanos>,
-    pub decided: Option<Nanos>,
-    pub applied: Option<Nanos>,
-    /// Acknowledgements of followers: see `followers`.
-    pub words: [Option<(NodeId, Nanos)>; FOLLOWERS],
-    /// When its durations begin, by this node's monotonic clock.
-    pub since: Nanos,
+    /// Whether this node proposed the batch.
+    pub is_leader: bool,
+    /// How long the batch's first command waited to be proposed.
+    pub queue_time: Nanos,
+    /// The time until the batch was durable on this node.
+    pub durable_after: Option<Nanos>,
+    pub committed_after: Option<Nanos>,
+    pub applied_after: Option<Nanos>,
+    /// Acknowledgements of followers: see `follower_acks`.
+    pub acks: [Option<(NodeId, Nanos)>; FOLLOWERS_MAX],
+    /// The start of the measurements, on this node's monotonic clock.
+    pub started_at: Nanos,
 }
 
 /// The steps on which a batch can spend time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Its commands waited for earlier batches.
+    /// Waiting behind earlier batches.
     Queue,
-    /// This node's disk was the last one needed for a majority.
+    /// Waiting for the local disk, which completed the quorum.
     Disk,
-    /// This follower was the last one needed for a majority: its disk, or the network.
+    /// Waiting for the disk or network of the follower that completed the quorum.
     Follower(NodeId),
     /// On a follower: waiting for the leader to report the commit.
     Leader,
@@ -52,151 +52,153 @@ pub enum Step {
 }
 
 impl Trace {
-    /// The followers that have acknowledged it, with the time until the acknowledgement arrived.
-    pub fn followers(&self) -> impl Iterator<Item = (NodeId, Nanos)> {
-        self.words.iter().flatten().copied()
+    /// The followers that acknowledged the batch, each with its latency.
+    pub fn follower_acks(&self) -> impl Iterator<Item = (NodeId, Nanos)> {
+        self.acks.iter().flatten().copied()
     }
 
-    /// From the arrival of its first command until all are applied here.
-    pub fn whole(&self) -> Nanos {
-        self.waited.plus(self.applied.unwrap_or_default())
+    /// The time from the arrival of the first command until the batch was applied on this node.
+    pub fn total_time(&self) -> Nanos {
+        self.queue_time.plus(self.applied_after.unwrap_or_default())
     }
 
     /// The step that took longest, and its duration.
-    pub fn longest(&self) -> (Step, Nanos) {
-        let decided = self.decided.unwrap_or_default();
+    pub fn longest_step(&self) -> (Step, Nanos) {
+        let commit_time = self.committed_after.unwrap_or_default();
         // The last acknowledgement before the commit was the one that completed the majority.
-        let spoke = self.followers().map(|(node, at)| (Step::Follower(node), at));
-        let spoke = spoke.chain(self.durable.map(|at| (Step::Disk, at)));
-        let last = spoke.filter(|(_, at)| *at <= decided).max_by_key(|(_, at)| *at);
-        let decider = if self.leads { last.map_or(Step::Disk, |(step, _)| step) } else { Step::Leader };
-        let applied = self.applied.unwrap_or_default().since(decided);
-        let steps = [(Step::Queue, self.waited), (decider, decided), (Step::Apply, applied)];
-        steps.into_iter().max_by_key(|(_, took)| *took).expect("there are three")
+        let acks = self.follower_acks().map(|(node, elapsed)| (Step::Follower(node), elapsed));
+        let acks = acks.chain(self.durable_after.map(|elapsed| (Step::Disk, elapsed)));
+        let last_ack =
+            acks.filter(|(_, elapsed)| *elapsed <= commit_time).max_by_key(|(_, elapsed)| *elapsed);
+        let commit_step =
+            if self.is_leader { last_ack.map_or(Step::Disk, |(step, _)| step) } else { Step::Leader };
+        let apply_time = self.applied_after.unwrap_or_default().since(commit_time);
+        let steps = [(Step::Queue, self.queue_time), (commit_step, commit_time), (Step::Apply, apply_time)];
+        steps.into_iter().max_by_key(|(_, elapsed)| *elapsed).expect("there are three")
     }
 }
 
 /// A request for traces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
-    /// The slowest of the last hour.
+pub enum TraceQuery {
+    /// The slowest batches of the last hour.
     Slowest,
-    /// The slowest of one minute, counted from 1970.
+    /// The slowest batches of one minute, given in minutes since 1970.
     Minute(u64),
-    /// The last ones.
-    Last,
+    /// The most recent batches.
+    Recent,
     Batches(Vec<Index>),
 }
 
 #[derive(Debug, Default)]
 pub struct Traces {
     /// Batches in progress, in the order of the log.
-    open: VecDeque<Trace>,
-    decided: Index,
-    last: VecDeque<Trace>,
-    /// For each minute, oldest first, its slowest batches, slowest first.
+    in_flight: VecDeque<Trace>,
+    commit_index: Index,
+    recent: VecDeque<Trace>,
+    /// The slowest batches of each minute. Minutes are sorted oldest first, and their batches slowest first.
     minutes: VecDeque<(u64, Vec<Trace>)>,
 }
 
 impl Traces {
-    /// A batch was handed to this node's disk.
+    /// Starts a trace when a batch is submitted to the local disk.
     pub fn begin(&mut self, now: Nanos, batch: Trace) {
-        // A repeated index replaces the earlier batch, which was cut from the log, with all batches above it.
-        while self.open.back().is_some_and(|open| open.index >= batch.index) {
-            self.open.pop_back();
+        // A repeated index means that the log was truncated, so drop the traces from that index on.
+        while self.in_flight.back().is_some_and(|trace| trace.index >= batch.index) {
+            self.in_flight.pop_back();
         }
-        if self.open.len() < OPEN_MAX {
-            self.open.push_back(Trace { since: now, ..batch });
+        if self.in_flight.len() < IN_FLIGHT_MAX {
+            self.in_flight.push_back(Trace { started_at: now, ..batch });
         }
     }
 
     /// On the leader: records how long the batch's first command waited to be proposed.
-    pub fn on_waited(&mut self, index: Index, waited: Nanos) {
-        if let Some(newest) = self.open.back_mut().filter(|open| open.index == index) {
-            newest.waited = waited;
+    pub fn set_queue_time(&mut self, index: Index, queue_time: Nanos) {
+        if let Some(newest) = self.in_flight.back_mut().filter(|trace| trace.index == index) {
+            newest.queue_time = queue_time;
         }
     }
 
-    fn upto(&mut self, upto: Index) -> impl Iterator<Item = &mut Trace> {
-        self.open.iter_mut().take_while(move |open| open.index <= upto)
+    fn in_flight_upto(&mut self, upto: Index) -> impl Iterator<Item = &mut Trace> {
+        self.in_flight.iter_mut().take_while(move |trace| trace.index <= upto)
     }
 
     pub fn on_durable(&mut self, now: Nanos, upto: Index) {
-        self.upto(upto).for_each(|open| {
-            open.durable.get_or_insert(now.since(open.since));
+        self.in_flight_upto(upto).for_each(|trace| {
+            trace.durable_after.get_or_insert(now.since(trace.started_at));
         });
     }
 
-    /// All batches up to `upto` are durable on this follower's disk.
-    pub fn on_follower(&mut self, now: Nanos, follower: NodeId, upto: Index) {
-        for open in self.upto(upto) {
-            let took = now.since(open.since);
-            let known = open.words.iter().flatten().any(|(id, _)| *id == follower);
-            if !known && let Some(place) = open.words.iter_mut().find(|one| one.is_none()) {
-                *place = Some((follower, took));
+    /// Records that all batches up to `upto` are durable on `follower`.
+    pub fn on_follower_ack(&mut self, now: Nanos, follower: NodeId, upto: Index) {
+        for trace in self.in_flight_upto(upto) {
+            let elapsed = now.since(trace.started_at);
+            let has_acked = trace.acks.iter().flatten().any(|(id, _)| *id == follower);
+            if !has_acked && let Some(slot) = trace.acks.iter_mut().find(|ack| ack.is_none()) {
+                *slot = Some((follower, elapsed));
             }
         }
     }
 
-    pub fn on_decided(&mut self, now: Nanos, upto: Index) {
-        if upto > self.decided {
-            self.decided = upto;
-            self.upto(upto).for_each(|open| {
-                open.decided.get_or_insert(now.since(open.since));
+    pub fn on_committed(&mut self, now: Nanos, upto: Index) {
+        if upto > self.commit_index {
+            self.commit_index = upto;
+            self.in_flight_upto(upto).for_each(|trace| {
+                trace.committed_after.get_or_insert(now.since(trace.started_at));
             });
         }
     }
 
     pub fn on_applied(&mut self, now: Nanos, upto: Index) {
-        while self.open.front().is_some_and(|open| open.index <= upto)
-            && let Some(mut batch) = self.open.pop_front()
+        while self.in_flight.front().is_some_and(|trace| trace.index <= upto)
+            && let Some(mut batch) = self.in_flight.pop_front()
         {
-            batch.applied = Some(now.since(batch.since));
-            self.keep(batch);
+            batch.applied_after = Some(now.since(batch.started_at));
+            self.record(batch);
         }
     }
 
-    fn keep(&mut self, batch: Trace) {
-        if self.last.len() == LAST {
-            self.last.pop_front();
+    fn record(&mut self, batch: Trace) {
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
         }
-        self.last.push_back(batch);
+        self.recent.push_back(batch);
         let minute = batch.wall_ms / 60_000;
         if self.minutes.back().is_none_or(|(newest, _)| minute > *newest) {
-            if self.minutes.len() == MINUTES {
+            if self.minutes.len() == MINUTES_MAX {
                 self.minutes.pop_front();
             }
-            self.minutes.push_back((minute, Vec::with_capacity(SLOWEST)));
+            self.minutes.push_back((minute, Vec::with_capacity(SLOWEST_MAX)));
         }
-        // If the clock was set back, or a new leader's clock is behind, the newest minute takes the batch.
+        // If the clock was set back, or a new leader's clock is behind, the batch counts towards the newest minute.
         let (_, slowest) = self.minutes.back_mut().expect("created above");
-        let place = slowest.partition_point(|other| other.whole() >= batch.whole());
-        if place < SLOWEST {
-            slowest.truncate(SLOWEST - 1);
-            slowest.insert(place, batch);
+        let position = slowest.partition_point(|other| other.total_time() >= batch.total_time());
+        if position < SLOWEST_MAX {
+            slowest.truncate(SLOWEST_MAX - 1);
+            slowest.insert(position, batch);
         }
     }
 
-    pub fn show(&self, wanted: &Wanted) -> Vec<Trace> {
-        let kept = || self.minutes.iter().flat_map(|(_, slowest)| slowest).copied();
-        match wanted {
-            Wanted::Slowest => {
-                let mut all: Vec<Trace> = kept().collect();
-                all.sort_by_key(|batch| std::cmp::Reverse(batch.whole()));
-                all.truncate(SLOWEST);
-                all
+    pub fn query(&self, query: &TraceQuery) -> Vec<Trace> {
+        let retained = || self.minutes.iter().flat_map(|(_, slowest)| slowest).copied();
+        match query {
+            TraceQuery::Slowest => {
+                let mut traces: Vec<Trace> = retained().collect();
+                traces.sort_by_key(|batch| std::cmp::Reverse(batch.total_time()));
+                traces.truncate(SLOWEST_MAX);
+                traces
             }
-            Wanted::Minute(minute) => {
-                let of = self.minutes.iter().find(|(of, _)| of == minute);
-                of.map_or_else(Vec::new, |(_, slowest)| slowest.clone())
+            TraceQuery::Minute(minute) => {
+                let bucket = self.minutes.iter().find(|(bucket, _)| bucket == minute);
+                bucket.map_or_else(Vec::new, |(_, slowest)| slowest.clone())
             }
-            Wanted::Last => self.last.iter().rev().copied().collect(),
-            Wanted::Batches(indexes) => {
-                let mut all: Vec<Trace> = kept().chain(self.last.iter().copied()).collect();
-                all.retain(|batch| indexes.contains(&batch.index));
-                all.sort_by_key(|batch| batch.index);
-                all.dedup();
-                all
+            TraceQuery::Recent => self.recent.iter().rev().copied().collect(),
+            TraceQuery::Batches(indexes) => {
+                let mut traces: Vec<Trace> = retained().chain(self.recent.iter().copied()).collect();
+                traces.retain(|batch| indexes.contains(&batch.index));
+                traces.sort_by_key(|batch| batch.index);
+                traces.dedup();
+                traces
             }
         }
     }
@@ -208,16 +210,16 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    fn at(ms: u64) -> Nanos {
+    fn millis(ms: u64) -> Nanos {
         Nanos(ms * MS)
     }
 
-    fn batch(index: u64, waited: u64) -> Trace {
+    fn batch(index: u64, queue_time: u64) -> Trace {
         Trace {
             index: Index(index),
-            leads: true,
+            is_leader: true,
             wall_ms: 60_000 * 7,
-            waited: at(waited),
+            queue_time: millis(queue_time),
             ..Trace::default()
         }
     }
@@ -225,54 +227,64 @@ mod tests {
     #[test]
     fn a_trace_names_the_node_that_completed_the_majority() {
         let mut traces = Traces::default();
-        traces.begin(at(10), batch(5, 1));
-        traces.on_durable(at(12), Index(5));
-        traces.on_follower(at(50), NodeId(2), Index(5));
-        traces.on_follower(at(60), NodeId(2), Index(5));
-        traces.on_decided(at(50), Index(5));
-        traces.on_follower(at(55), NodeId(3), Index(5));
-        traces.on_applied(at(57), Index(5));
-        let [seen] = traces.show(&Wanted::Slowest)[..] else { panic!("one batch") };
-        assert_eq!(seen.longest(), (Step::Follower(NodeId(2)), at(40)));
-        assert_eq!((seen.whole(), seen.durable, seen.applied), (at(48), Some(at(2)), Some(at(47))));
-        assert_eq!(seen.followers().collect::<Vec<_>>(), [(NodeId(2), at(40)), (NodeId(3), at(45))]);
-        let own = Trace { durable: Some(at(40)), ..seen };
-        assert_eq!(own.longest(), (Step::Disk, at(40)));
-        assert_eq!(Trace { waited: at(99), ..seen }.longest(), (Step::Queue, at(99)));
-        assert_eq!(Trace { applied: Some(at(99)), ..seen }.longest(), (Step::Apply, at(59)));
-        assert_eq!(Trace { leads: false, ..seen }.longest().0, Step::Leader);
+        traces.begin(millis(10), batch(5, 1));
+        traces.on_durable(millis(12), Index(5));
+        traces.on_follower_ack(millis(50), NodeId(2), Index(5));
+        traces.on_follower_ack(millis(60), NodeId(2), Index(5));
+        traces.on_committed(millis(50), Index(5));
+        traces.on_follower_ack(millis(55), NodeId(3), Index(5));
+        traces.on_applied(millis(57), Index(5));
+        let [trace] = traces.query(&TraceQuery::Slowest)[..] else { panic!("one batch") };
+        assert_eq!(trace.longest_step(), (Step::Follower(NodeId(2)), millis(40)));
+        assert_eq!(
+            (trace.total_time(), trace.durable_after, trace.applied_after),
+            (millis(48), Some(millis(2)), Some(millis(47)))
+        );
+        assert_eq!(
+            trace.follower_acks().collect::<Vec<_>>(),
+            [(NodeId(2), millis(40)), (NodeId(3), millis(45))]
+        );
+        let slow_disk = Trace { durable_after: Some(millis(40)), ..trace };
+        assert_eq!(slow_disk.longest_step(), (Step::Disk, millis(40)));
+        assert_eq!(Trace { queue_time: millis(99), ..trace }.longest_step(), (Step::Queue, millis(99)));
+        assert_eq!(
+            Trace { applied_after: Some(millis(99)), ..trace }.longest_step(),
+            (Step::Apply, millis(59))
+        );
+        assert_eq!(Trace { is_leader: false, ..trace }.longest_step().0, Step::Leader);
     }
 
     #[test]
-    fn the_slowest_of_each_minute_are_kept_and_the_last() {
+    fn keeps_slowest_per_minute_and_most_recent() {
         let mut traces = Traces::default();
         for minute in 0..100 {
-            for nth in 0..100 {
-                let index = Index(minute * 100 + nth);
+            for i in 0..100 {
+                let index = Index(minute * 100 + i);
                 let wall_ms = minute * 60_000;
-                traces.begin(at(0), Trace { index, wall_ms, ..batch(0, nth * 7 % 100 + minute) });
-                traces.on_applied(at(0), index);
+                traces.begin(millis(0), Trace { index, wall_ms, ..batch(0, i * 7 % 100 + minute) });
+                traces.on_applied(millis(0), index);
             }
         }
-        let slowest = traces.show(&Wanted::Minute(50));
-        let waits: Vec<u64> = slowest.iter().map(|batch| batch.waited.as_millis()).collect();
+        let slowest = traces.query(&TraceQuery::Minute(50));
+        let waits: Vec<u64> = slowest.iter().map(|batch| batch.queue_time.as_millis()).collect();
         assert_eq!(waits, (140..150).rev().collect::<Vec<_>>());
-        assert!(traces.show(&Wanted::Minute(39)).is_empty(), "only the last hour is kept");
-        assert_eq!(traces.show(&Wanted::Slowest)[0].waited, at(198));
-        let last = traces.show(&Wanted::Last);
-        assert_eq!((last.len(), last[0].index), (LAST, Index(9999)));
-        assert_eq!(traces.show(&Wanted::Batches(vec![Index(9999), slowest[0].index])).len(), 2);
+        assert!(traces.query(&TraceQuery::Minute(39)).is_empty(), "only the last hour is kept");
+        assert_eq!(traces.query(&TraceQuery::Slowest)[0].queue_time, millis(198));
+        let recent = traces.query(&TraceQuery::Recent);
+        assert_eq!((recent.len(), recent[0].index), (RECENT_MAX, Index(9999)));
+        assert_eq!(traces.query(&TraceQuery::Batches(vec![Index(9999), slowest[0].index])).len(), 2);
     }
 
     #[test]
-    fn a_cut_batch_starts_a_new_trace() {
+    fn truncated_batch_starts_a_new_trace() {
         let mut traces = Traces::default();
-        (1..=5).for_each(|index| traces.begin(at(index), batch(index, 0)));
-        traces.begin(at(9), Trace { epoch: Epoch(2), ..batch(3, 0) });
-        traces.on_applied(at(10), Index(9));
-        let seen: Vec<_> = traces.show(&Wanted::Last).iter().map(|one| (one.index.0, one.epoch.0)).collect();
-        assert_eq!(seen, [(3, 2), (2, 0), (1, 0)]);
-        (0..1000).for_each(|index| traces.begin(at(index), batch(20 + index, 0)));
-        assert_eq!(traces.open.len(), OPEN_MAX);
+        (1..=5).for_each(|index| traces.begin(millis(index), batch(index, 0)));
+        traces.begin(millis(9), Trace { epoch: Epoch(2), ..batch(3, 0) });
+        traces.on_applied(millis(10), Index(9));
+        let recent: Vec<_> =
+            traces.query(&TraceQuery::Recent).iter().map(|trace| (trace.index.0, trace.epoch.0)).collect();
+        assert_eq!(recent, [(3, 2), (2, 0), (1, 0)]);
+        (0..1000).for_each(|index| traces.begin(millis(index), batch(20 + index, 0)));
+        assert_eq!(traces.in_flight.len(), IN_FLIGHT_MAX);
     }
 }

@@ -1,39 +1,40 @@
-//! The account of all memory that clients make a node hold.
+//! Accounting for all memory that a node holds on behalf of clients.
 //!
-//! Requests and replies that travel between the stages wait when their part of the account is full. Connections cannot wait,
-//! because only their clients can complete a request or read a response. When their part is full, the edges close the largest.
+//! Requests and replies between the stages wait when their share of the limit is used up. Waiting does not help connections,
+//! because only the client can complete a request or read a response. When the connections exceed their share, the edges close
+//! the largest ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam::utils::CachePadded;
-use quorate_doors::{Bounds, Budget, Usage};
+use quorate_doors::{Budget, RequestLimits, Usage};
 use quorate_observe::Counter;
 
-/// The limit in tests and simulations. A server with `--memory 256M` has the same.
+/// The limit in tests and simulations. It equals the limit of a server with `--memory 256M`.
 pub const DEFAULT_LIMIT: usize = 64 << 20;
 
-/// The fields of `Usage`, then the requests on their way to apply, and the replies on their way back.
-const HOLDERS: [&str; 6] = ["requests", "responses", "watches", "parked_queries", "submitted", "replies"];
-const OF_CONNECTIONS: usize = 4;
+/// The fields of `Usage`, followed by the requests in flight to the apply stage and the replies in flight from it.
+const CATEGORIES: [&str; 6] = ["requests", "responses", "watches", "parked_queries", "submitted", "replies"];
+const CONNECTION_CATEGORIES: usize = 4;
 
 #[derive(Debug)]
-pub struct Account {
+pub struct MemoryAccount {
     limit: usize,
     /// Requests that a move relays, and responses from other datacenters.
-    pub forwarded: Budget,
+    pub forward_budget: Budget,
     /// The TLS sessions of clients that no edge knows: during the handshake, and after the edge has closed them.
-    pub handshakes: Budget,
-    /// Each edge lane publishes its bytes once per turn.
-    lanes: Vec<CachePadded<[Counter; HOLDERS.len()]>>,
+    pub handshake_budget: Budget,
+    /// The bytes per edge and category. Each edge publishes its values once per turn.
+    edges: Vec<CachePadded<[Counter; CATEGORIES.len()]>>,
 }
 
-impl Account {
-    pub fn new(limit: usize, lanes: usize) -> Account {
-        Account {
+impl MemoryAccount {
+    pub fn new(limit: usize, edge_count: usize) -> MemoryAccount {
+        MemoryAccount {
             limit,
-            forwarded: Budget::new(limit / 4),
-            handshakes: Budget::new(limit / 8),
-            lanes: (0..lanes.max(1)).map(|_| CachePadded::default()).collect(),
+            forward_budget: Budget::new(limit / 4),
+            handshake_budget: Budget::new(limit / 8),
+            edges: (0..edge_count.max(1)).map(|_| CachePadded::default()).collect(),
         }
     }
 
@@ -41,69 +42,77 @@ impl Account {
         self.limit
     }
 
-    /// The bytes of each holder.
-    pub fn holders(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let sum = |at: usize| self.lanes.iter().map(|lane| lane[at].read()).sum();
-        let budgets = [("forwarded", &self.forwarded), ("handshakes", &self.handshakes)];
-        HOLDERS
+    /// The bytes in each category, summed over all edges.
+    pub fn usage_by_category(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let total = |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
+        let budgets = [("forwarded", &self.forward_budget), ("handshakes", &self.handshake_budget)];
+        CATEGORIES
             .into_iter()
             .enumerate()
-            .map(move |(at, name)| (name, sum(at)))
+            .map(move |(index, name)| (name, total(index)))
             .chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
     }
 
-    /// Writes, reads, replies and spare buffers each have a sixteenth of the limit. This is one lane's part of it.
-    pub(crate) fn queue_bytes(limit: usize, lanes: usize) -> usize {
-        limit / 16 / lanes.max(1)
+    /// One edge's share of a queue budget. Writes, reads, replies and spare buffers each get a sixteenth of the limit.
+    pub(crate) fn queue_bytes(limit: usize, edge_count: usize) -> usize {
+        limit / 16 / edge_count.max(1)
     }
 
-    /// The admission limits of each lane.
-    pub fn bounds(&self) -> Bounds {
-        let (usual, most) = (Bounds::default(), Account::queue_bytes(self.limit, self.lanes.len()));
-        Bounds {
-            write_bytes: usual.write_bytes.min(most),
-            query_bytes: usual.query_bytes.min(most),
-            pool_bytes: usual.pool_bytes.min(most),
-            read_window: (most as u64 / 2).clamp(1 << 20, 8 << 20),
-            ..usual
+    /// The admission limits of each edge.
+    pub fn edge_limits(&self) -> RequestLimits {
+        let (defaults, max_bytes) =
+            (RequestLimits::default(), MemoryAccount::queue_bytes(self.limit, self.edges.len()));
+        RequestLimits {
+            write_bytes: defaults.write_bytes.min(max_bytes),
+            query_bytes: defaults.query_bytes.min(max_bytes),
+            pool_bytes: defaults.pool_bytes.min(max_bytes),
+            read_window: (max_bytes as u64 / 2).clamp(1 << 20, 8 << 20),
+            ..defaults
         }
     }
 
     /// What the connections of a lane may always hold. All lanes and the two budgets share three quarters of the limit.
-    pub(crate) fn share(&self) -> usize {
-        (self.limit / 4 * 3 - self.forwarded.used() - self.handshakes.used()) / self.lanes.len()
+    pub(crate) fn guaranteed_bytes(&self) -> usize {
+        (self.limit / 4 * 3 - self.forward_budget.used() - self.handshake_budget.used()) / self.edges.len()
     }
 
-    /// What the connections of a lane may hold now: their share, and all that the other lanes do not use.
-    pub(crate) fn allowance(&self, lane: usize) -> usize {
-        let others = self.lanes.iter().enumerate().filter(|(other, _)| *other != lane);
-        let used: u64 = others.flat_map(|(_, bytes)| &bytes[..OF_CONNECTIONS]).map(Counter::read).sum();
-        (self.share() * self.lanes.len()).saturating_sub(used as usize).max(self.share())
+    /// The bytes that one edge's connections may use now, which is their guaranteed share plus whatever the other edges leave
+    /// unused.
+    pub(crate) fn allowed_bytes(&self, edge_index: usize) -> usize {
+        let others = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
+        let used: u64 =
+            others.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORIES]).map(Counter::read).sum();
+        (self.guaranteed_bytes() * self.edges.len())
+            .saturating_sub(used as usize)
+            .max(self.guaranteed_bytes())
     }
 
-    pub(crate) fn publish(&self, lane: usize, usage: Usage, submitted: usize, replies: usize) {
-        let all = [usage.requests, usage.responses, usage.watches, usage.parked, submitted, replies];
-        self.lanes[lane].iter().zip(all).for_each(|(counter, bytes)| counter.set(bytes as u64));
+    pub(crate) fn publish(&self, edge_index: usize, usage: Usage, submitted: usize, replies: usize) {
+        let values =
+            [usage.requests, usage.responses, usage.watches, usage.blocking_queries, submitted, replies];
+        self.edges[edge_index].iter().zip(values).for_each(|(counter, bytes)| counter.set(bytes as u64));
     }
 }
 
-/// Marks the pending reads of one lane whose connections have closed, by the low half of their tags. Apply builds no reply for them.
+/// Flags an edge's pending reads whose connections have closed, so that the apply stage builds no reply for them. Indexed by the
+/// low half of the read's tag.
 #[derive(Debug)]
-pub struct Abandoned(Box<[AtomicBool]>);
+pub struct AbandonedReads(Box<[AtomicBool]>);
 
-impl Abandoned {
-    pub(crate) fn new(reads: usize) -> Abandoned {
-        Abandoned((0..reads).map(|_| AtomicBool::new(false)).collect())
+impl AbandonedReads {
+    pub(crate) fn new(capacity: usize) -> AbandonedReads {
+        AbandonedReads((0..capacity).map(|_| AtomicBool::new(false)).collect())
     }
 
-    pub(crate) fn has(&self, read: u32) -> bool {
-        self.0.get(read as usize).is_some_and(|mark| mark.load(Ordering::Relaxed))
+    pub(crate) fn contains(&self, tag: u32) -> bool {
+        self.0.get(tag as usize).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
-    /// The edge clears a mark before it uses the tag again, and the lane that carries the new read orders the two.
-    pub(crate) fn set(&self, read: u32, is_abandoned: bool) {
-        if let Some(mark) = self.0.get(read as usize).filter(|_| self.has(read) != is_abandoned) {
-            mark.store(is_abandoned, Ordering::Relaxed);
+    /// Relaxed ordering is enough. The edge clears a flag before it reuses the tag, and the channel that carries the new read
+    /// orders the two.
+    pub(crate) fn set(&self, tag: u32, is_abandoned: bool) {
+        if let Some(flag) = self.0.get(tag as usize).filter(|_| self.contains(tag) != is_abandoned) {
+            flag.store(is_abandoned, Ordering::Relaxed);
         }
     }
 }

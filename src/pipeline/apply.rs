@@ -1,201 +1,203 @@
-//! The apply stage: applies decided batches to the state, sends outcomes and changes to the edges, answers reads, and saves and
-//! loads snapshots and checkpoints. Every turn does a bounded slice of each.
+//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the edges, serves reads, and saves
+//! and loads snapshots and checkpoints. Each turn does a bounded amount of each task.
 
 mod alarms;
 mod checkpoints;
-mod images;
 mod inspect;
 mod paging;
-mod pictures;
+mod persistence;
+mod read_views;
 pub mod reads;
 mod transfers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use images::{Load, Replay};
 use paging::Paging;
+use persistence::{Replay, StateLoader};
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
-use quorate_journal::parcel::Base;
+use quorate_journal::message::Base;
 use quorate_journal::{Batch, flag};
 use quorate_realms::kv::ops::Alarm;
-use quorate_realms::machine::{Applied, Machine};
-use quorate_realms::{Effects, Stamp};
+use quorate_realms::machine::{ApplyResult, Machine};
+use quorate_realms::{ApplyContext, Effects};
 use quorate_state::{Command, Envelope};
-use reads::Answering;
+use reads::ReadState;
 use transfers::Transfers;
 
-use crate::checkpoints::{Checkpointer, Setup, Tickets, Waiter};
-use crate::lane::{self, Rx, Tx};
-use crate::parcel::{ApplyIn, ApplyOut, Changes, EdgeOut, Outcomes, Pickup, Reads, Standing};
-use crate::reads_after::ReadsAfter;
-use crate::snapshots::Saving;
+use crate::channel::{self, Rx, Tx};
+use crate::checkpoints::{CheckpointConfig, Checkpointer, RequestIds, Waiter};
+use crate::deferred_reads::DeferredReads;
+use crate::message::{ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
+use crate::snapshots::SnapshotWriter;
 
-/// Commands applied in one turn: half a millisecond of small writes.
-pub const COMMANDS_PER_TURN: usize = work::TURN / work::COMMAND;
-/// Copying a page that a snapshot still needs costs as much of the turn's budget as this many commands.
+/// The command budget of one turn, about half a millisecond of small writes.
+pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
+/// The cost of one copy-on-write page copy, in commands.
 pub const COMMANDS_PER_COPY: usize = 2;
-/// A batch of this many bytes takes some twenty microseconds to apply.
-const LONG_BYTES: usize = 8 << 10;
-/// Bytes of changes that count as one more command: ending a session with many ephemerals is long work.
-const CHANGES_PER_COMMAND: usize = 128;
+/// A batch of this size takes about twenty microseconds to apply.
+const LARGE_BATCH_BYTES: usize = 8 << 10;
+/// The bytes of changes that cost as much as one command. This accounts for long commands, such as ending a session with many
+/// ephemerals.
+const CHANGE_BYTES_PER_COMMAND: usize = 128;
 /// The limit on pending commands from timers. Clients' commands wait behind them, and a lease's expiry deletes its keys. A realm
 /// with expensive commands uses a lower limit.
-const DUE_PENDING_MAX: usize = 128;
-/// How often a leader looks for expired timers: those of one interval go into the log together.
-const DUE_EVERY: Nanos = Nanos(10_000_000);
+const TIMER_COMMANDS_MAX: usize = 128;
+/// How often the leader checks for expired timers. The expiries of one interval are proposed together.
+const TIMER_INTERVAL: Nanos = Nanos(10_000_000);
 
 #[derive(Debug)]
-pub struct ApplyLanes {
+pub struct ApplyChannels {
     pub order: (Tx<ApplyOut>, Rx<ApplyIn>),
-    /// One per edge, in order of their lane numbers.
+    /// One pair of channels per edge, indexed by edge id.
     pub edges: Vec<(Tx<EdgeOut>, Rx<Reads>)>,
 }
 
 pub struct Apply {
     machine: Machine,
-    me: NodeId,
+    node_id: NodeId,
     boot: BootCount,
-    lanes: ApplyLanes,
+    channels: ApplyChannels,
     queue: VecDeque<Batch>,
     /// How far the first batch of the queue is applied.
-    at: Cursor,
+    cursor: Cursor,
     /// Copied pages that are already charged to a turn's budget.
-    copied: u64,
+    charged_copies: u64,
     work: usize,
     applied: Index,
-    /// The point after the last applied batch.
-    last: Base,
+    /// The log position of the last applied batch.
+    last_applied: Base,
     /// The time of this turn.
     now: Nanos,
-    /// By lane: local reads that wait for a write that is not applied yet.
-    reads_after: Vec<ReadsAfter>,
-    /// A part of a batch's outcomes was sent early, and has taken room in the edges' lanes.
+    /// For each edge, the local reads that wait for an earlier write to be applied.
+    deferred_reads: Vec<DeferredReads>,
+    /// Set when outcomes were sent in the middle of a batch, so the capacity of the edge channels must be rechecked.
     sent_early: bool,
     /// Confirmed reads that wait for their index.
-    waiting: BTreeMap<Index, Vec<Reads>>,
-    leading: bool,
+    waiting_reads: BTreeMap<Index, Vec<Reads>>,
+    is_leader: bool,
     /// The epoch that this node is about to lead. Once its first batch is applied, all earlier commits are applied too.
     leading_epoch: Option<Epoch>,
     ticks: Nanos,
-    /// Leader: the cluster's time at a moment of this machine's clock, and when `ticks` is next updated from it.
+    /// On the leader, a pair of local time and the corresponding cluster time. `ticks` is next updated from it at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
     tick_at: Nanos,
-    saving: Option<Saving>,
+    snapshot_writer: Option<SnapshotWriter>,
     replay: Replay,
-    loading: Option<Load>,
-    setup: Setup,
+    loader: Option<StateLoader>,
+    checkpoint_config: CheckpointConfig,
     checkpointer: Checkpointer,
     paging: Paging,
     transfers: Transfers,
-    tickets: Tickets,
+    request_ids: RequestIds,
     /// Backups that wait for the end of a batch.
-    pickups: Vec<Pickup>,
+    pending_backups: Vec<ResultSlot>,
     effects: Effects,
-    /// Outcomes of this turn by lane, changes of this turn, own sequences applied.
+    /// The outcomes not yet sent, per edge.
     outcomes: Vec<Outcomes>,
     changes: Changes,
-    own: Vec<(u8, u64)>,
-    /// Edge lanes to notify that a snapshot replaced the state: (lane, first sequence that may have an outcome).
-    jumped: Vec<(u8, u64)>,
-    /// Touches of sessions and leases that are unknown here: checked again when all batches are applied.
-    unknown_touches: Vec<(NodeId, Vec<(u8, u64)>)>,
-    /// This turn has sent order a message that it must act on.
-    told: bool,
-    /// The feature level that order knows to be in force.
-    level: u16,
-    /// Leader: commands of its timers that are in the log and not yet applied.
-    due_pending: usize,
-    reads: Answering,
+    /// For each edge, the last sequence number applied since the previous report to the order stage.
+    applied_sequences: Vec<(u8, u64)>,
+    /// The edges to notify that a snapshot replaced the state, each with the first sequence number that may still get an outcome.
+    pending_resets: Vec<(u8, u64)>,
+    /// Keep-alives for unknown sessions and leases. They are retried once all queued batches are applied.
+    unknown_keep_alives: Vec<(NodeId, Vec<(u8, u64)>)>,
+    /// Whether this turn has sent the order stage a message that needs prompt handling.
+    notified_order: bool,
+    /// The feature level last reported to the order stage.
+    feature_level: u16,
+    /// On the leader, the number of timer commands that are proposed but not yet applied.
+    pending_timer_commands: usize,
+    reads: ReadState,
     stateless: bool,
-    digest_every: u64,
-    /// The current batch has the first command after a node's start.
-    has_start: bool,
+    digest_interval: u64,
+    /// Whether the current batch contains the first command of a newly started node, which triggers a digest comparison.
+    has_first_command: bool,
     halted: bool,
     /// Alarms of the kv realm that this process has logged.
     alarms: Vec<Alarm>,
-    /// The largest command of this round.
-    largest: (Nanos, usize, Envelope),
-    /// This node's standing, which doors show together with the state.
-    standing: Arc<Standing>,
-    /// Batches that were begun, for a simulator that compares the state with the log.
-    witnessed: Option<Vec<Batch>>,
+    /// The time, size and envelope of the largest command in this round of the event loop.
+    largest_command: (Nanos, usize, Envelope),
+    /// This node's view of the cluster, which the doors report together with the state.
+    cluster_view: Arc<ClusterView>,
+    /// If set, records each batch as it starts being applied, so that the simulator can compare the state with the log.
+    recorded_batches: Option<Vec<Batch>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Cursor {
     /// Offset of the next command in the body.
     offset: usize,
-    /// The command there has begun and wants another turn.
-    again: bool,
-    /// Up to here the state has prefetched what the commands need.
-    prefetched: usize,
-    /// For a planted bug: the command has waited for leaves.
+    /// Whether the command at `offset` has started and needs another turn.
+    in_progress: bool,
+    /// The offset up to which the commands' data has been prefetched.
+    prefetch_offset: usize,
+    /// Whether the command has waited for leaves. Used only by a planted bug.
     has_waited: bool,
 }
 
 impl Apply {
     /// If there is a base, a snapshot has to be loaded before anything is applied.
-    /// The replicas compare digests every `digest_every` batches, and after the first command of a node that has started.
+    /// The replicas compare digests every `digest_interval` batches, and after the first command of a node that has started.
     pub fn new(
         machine: Machine,
-        me: NodeId,
+        node_id: NodeId,
         boot: BootCount,
         base: Base,
-        digest_every: u64,
-        lanes: ApplyLanes,
+        digest_interval: u64,
+        channels: ApplyChannels,
     ) -> Apply {
-        let outcomes = lanes.edges.iter().map(|_| Outcomes::default()).collect();
-        let reads_after = lanes.edges.iter().map(|_| ReadsAfter::default()).collect();
+        let outcomes = channels.edges.iter().map(|_| Outcomes::default()).collect();
+        let deferred_reads = channels.edges.iter().map(|_| DeferredReads::default()).collect();
         Apply {
             machine,
-            me,
+            node_id,
             boot,
-            lanes,
+            channels,
             queue: VecDeque::new(),
-            at: Cursor::default(),
-            copied: 0,
+            cursor: Cursor::default(),
+            charged_copies: 0,
             work: 0,
             applied: base.index,
-            last: base,
+            last_applied: base,
             now: Nanos(0),
-            reads_after,
+            deferred_reads,
             sent_early: false,
-            waiting: BTreeMap::new(),
-            leading: false,
+            waiting_reads: BTreeMap::new(),
+            is_leader: false,
             leading_epoch: None,
             ticks: base.ticks,
             clock: None,
             tick_at: Nanos(0),
-            saving: None,
+            snapshot_writer: None,
             replay: Replay::default(),
-            loading: None,
-            setup: Setup::default(),
-            checkpointer: Checkpointer::new(&Setup::default()),
+            loader: None,
+            checkpoint_config: CheckpointConfig::default(),
+            checkpointer: Checkpointer::new(&CheckpointConfig::default()),
             paging: Paging::default(),
             transfers: Transfers::default(),
-            tickets: Tickets::default(),
-            pickups: Vec::new(),
+            request_ids: RequestIds::default(),
+            pending_backups: Vec::new(),
             effects: Effects::default(),
             outcomes,
             changes: Changes::default(),
-            own: Vec::new(),
-            jumped: Vec::new(),
-            unknown_touches: Vec::new(),
-            told: false,
-            level: 1,
-            due_pending: 0,
-            reads: Answering::default(),
+            applied_sequences: Vec::new(),
+            pending_resets: Vec::new(),
+            unknown_keep_alives: Vec::new(),
+            notified_order: false,
+            feature_level: 1,
+            pending_timer_commands: 0,
+            reads: ReadState::default(),
             stateless: base.index.0 > 0,
-            digest_every,
-            has_start: false,
+            digest_interval,
+            has_first_command: false,
             halted: false,
             alarms: Vec::new(),
-            largest: (Nanos(0), 0, Envelope::default()),
-            standing: Arc::default(),
-            witnessed: None,
+            largest_command: (Nanos(0), 0, Envelope::default()),
+            cluster_view: Arc::default(),
+            recorded_batches: None,
         }
     }
 
@@ -203,8 +205,8 @@ impl Apply {
         &self.machine
     }
 
-    pub fn standing(&self) -> &Standing {
-        &self.standing
+    pub fn cluster_view(&self) -> &ClusterView {
+        &self.cluster_view
     }
 
     pub fn applied(&self) -> Index {
@@ -213,371 +215,408 @@ impl Apply {
 
     /// The digest of the state at `applied`; `None` while a batch is only partly applied, or a snapshot is missing.
     pub fn digest(&mut self) -> Option<u128> {
-        (self.is_between_batches() && self.loading.is_none() && !self.stateless)
-            .then(|| self.machine.digest())
+        (self.is_between_batches() && self.loader.is_none() && !self.stateless).then(|| self.machine.digest())
     }
 
     fn is_between_batches(&self) -> bool {
-        self.at.offset == 0 && !self.at.again
+        self.cursor.offset == 0 && !self.cursor.in_progress
     }
 
-    /// Whether a lane has input. Reads that wait for the state or for a leaf do not count.
-    pub fn pending(&self) -> bool {
-        !self.lanes.order.1.is_empty()
-            || (self.serves()
-                && self.is_open()
+    /// Whether any channel has input. Reads that wait for the state or for a leaf do not count.
+    pub fn has_pending_messages(&self) -> bool {
+        !self.channels.order.1.is_empty()
+            || (self.is_serving()
+                && self.can_serve_local_reads()
                 && !self.awaits_leaves(Waiter::Query)
-                && self.lanes.edges.iter().any(|(_, reads)| !reads.is_empty()))
+                && self.channels.edges.iter().any(|(_, reads)| !reads.is_empty()))
     }
 
     /// Whether there is anything to do in the next turn.
-    pub fn has_news(&self) -> bool {
-        self.pending() || !self.queue.is_empty() || self.owes_answers() || self.lanes.order.0.may_settle()
+    pub fn has_work(&self) -> bool {
+        self.has_pending_messages()
+            || !self.queue.is_empty()
+            || self.has_servable_reads()
+            || self.channels.order.0.can_flush()
     }
 
     /// Whether there is a state that is not being replaced.
-    fn serves(&self) -> bool {
-        self.loading.is_none() && !self.stateless && !self.halted && self.jumped.is_empty()
+    fn is_serving(&self) -> bool {
+        self.loader.is_none() && !self.stateless && !self.halted && self.pending_resets.is_empty()
     }
 
     /// Whether applying the current batches takes longer than handing requests to the kernel.
-    pub fn has_long_work(&mut self) -> bool {
+    pub fn has_large_batch(&mut self) -> bool {
         if self.halted {
             return false;
         }
-        self.take_order();
-        self.serves() && self.queue.iter().any(|batch| batch.body().len() >= LONG_BYTES)
+        self.drain_order_messages();
+        self.is_serving() && self.queue.iter().any(|batch| batch.body().len() >= LARGE_BATCH_BYTES)
     }
 
     pub fn turn(&mut self, now: Nanos) -> Turn {
         self.now = now;
-        let settled = self.lanes.order.0.settle();
+        let is_flushed = self.channels.order.0.flush();
         if self.halted {
-            let deadline = if settled { Nanos::MAX } else { now.plus(lane::RETRY) };
-            return Turn { again: false, deadline };
+            let deadline = if is_flushed { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
+            return Turn { has_more_work: false, deadline };
         }
-        if self.largest.0 != now {
-            self.largest = (now, 0, Envelope::default());
+        if self.largest_command.0 != now {
+            self.largest_command = (now, 0, Envelope::default());
         }
-        self.take_order();
+        self.drain_order_messages();
         self.tick(now);
-        self.announce_jump();
-        let (mut due_at, was_open, was_at) = (Nanos::MAX, self.is_open(), (self.applied, self.at.offset));
-        if self.serves() {
-            self.revoke_pictures();
+        self.notify_state_reset();
+        let (mut timer_at, could_serve_reads, position_before) =
+            (Nanos::MAX, self.can_serve_local_reads(), (self.applied, self.cursor.offset));
+        if self.is_serving() {
+            self.revoke_views();
             self.begin_reads();
-            // Reads that were sent before a write arrive before it, and must not see it, nor a half-applied command.
-            if self.machine.is_torn() {
-                self.apply_some();
-            } else if self.answer_local() {
-                self.apply_some();
+            // Serve local reads first. A read that was sent before a write must not see that write, and no read may see a
+            // half-applied command.
+            if self.machine.is_partially_applied() {
+                self.apply_batches();
+            } else if self.serve_local_reads() {
+                self.apply_batches();
                 self.end_reads();
             }
-            if self.queue.is_empty() && self.lanes.order.0.room() > 4 + self.unknown_touches.len() {
-                let touches = std::mem::take(&mut self.unknown_touches);
-                touches.into_iter().for_each(|(from, ids)| self.touch(from, ids));
+            if self.queue.is_empty()
+                && self.channels.order.0.free_slots() > 4 + self.unknown_keep_alives.len()
+            {
+                let keep_alives = std::mem::take(&mut self.unknown_keep_alives);
+                keep_alives.into_iter().for_each(|(from, ids)| self.keep_alive(from, ids));
                 self.log_alarms();
             }
-            if !self.machine.is_torn() {
-                self.answer_waiting();
+            if !self.machine.is_partially_applied() {
+                self.serve_linearizable_reads();
             }
-            self.count_reads();
-            self.publish_users();
-            due_at = self.propose_due();
+            self.account_read_work();
+            self.publish_auth_state();
+            timer_at = self.propose_timer_commands();
         }
-        self.save_some(now);
+        self.step_save(now);
         self.freeze_for_backups();
-        // Commands that make no progress wait for something else than this stage.
-        let commands_wait = !self.queue.is_empty() && was_at != (self.applied, self.at.offset);
-        let checkpoint_at = if self.lanes.order.0.room() > 4 {
-            self.turn_checkpoints(commands_wait)
+        // Queued commands count as a backlog only if they made progress. Otherwise they are blocked on something outside this
+        // stage.
+        let has_backlog = !self.queue.is_empty() && position_before != (self.applied, self.cursor.offset);
+        let checkpoint_at = if self.channels.order.0.free_slots() > 4 {
+            self.poll_checkpoints(has_backlog)
         } else {
-            now.plus(lane::RETRY)
+            now.plus(channel::RETRY_INTERVAL)
         };
-        let more = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_held_back();
-        let more = more || self.owes_answers() && !self.machine.is_torn();
-        let more = more && self.serves() && self.others_have_room();
-        let more = more && (self.machine.is_torn() || !self.awaits_leaves(Waiter::Query));
-        let more = more || !self.jumped.is_empty() || !was_open && self.is_open();
-        let save_at = if self.lanes.order.0.room() > 4 { self.save_at() } else { now.plus(lane::RETRY) };
+        let can_progress =
+            !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
+        let can_progress = can_progress || self.has_servable_reads() && !self.machine.is_partially_applied();
+        let can_progress = can_progress && self.is_serving() && self.has_output_capacity();
+        let can_progress =
+            can_progress && (self.machine.is_partially_applied() || !self.awaits_leaves(Waiter::Query));
+        let can_progress = can_progress
+            || !self.pending_resets.is_empty()
+            || !could_serve_reads && self.can_serve_local_reads();
+        let save_at = if self.channels.order.0.free_slots() > 4 {
+            self.next_save_time()
+        } else {
+            now.plus(channel::RETRY_INTERVAL)
+        };
         let save_at = save_at.min(checkpoint_at);
-        let again = std::mem::take(&mut self.told) || more && !self.halted || save_at <= now;
-        let waits = !self.queue.is_empty() || self.must_answer() || self.owes_answers();
-        let waits = waits && self.serves() || !self.lanes.order.0.settle();
-        let deadline = if waits { now.plus(lane::RETRY) } else { Nanos::MAX };
-        Turn { again, deadline: deadline.min(save_at).min(due_at) }
+        let has_more_work =
+            std::mem::take(&mut self.notified_order) || can_progress && !self.halted || save_at <= now;
+        let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
+        let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
+        let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
+        Turn { has_more_work, deadline: deadline.min(save_at).min(timer_at) }
     }
 
-    /// Leader: the cluster's time advances with this machine's clock.
+    /// On the leader, advances the cluster time with the local clock.
     fn tick(&mut self, now: Nanos) {
-        if let Some((at, ticks)) = self.clock
+        if let Some((time, ticks)) = self.clock
             && now >= self.tick_at
         {
-            self.tick_at = now.plus(DUE_EVERY);
-            self.ticks = self.ticks.max(ticks.plus(now.since(at)));
+            self.tick_at = now.plus(TIMER_INTERVAL);
+            self.ticks = self.ticks.max(ticks.plus(now.since(time)));
         }
     }
 
-    /// An unknown session may have been opened in a batch that node `from` has applied and this node has not.
-    fn touch(&mut self, from: NodeId, mut ids: Vec<(u8, u64)>) {
+    /// Renews sessions and leases, and reports the unknown ones as expired. The report waits until the queue is empty, because a
+    /// queued batch may create the session.
+    fn keep_alive(&mut self, from: NodeId, mut ids: Vec<(u8, u64)>) {
         let (machine, now) = (&mut self.machine, self.ticks);
-        ids.retain(|&(realm, id)| !machine.touch(realm, id, now));
+        ids.retain(|&(realm, id)| !machine.keep_alive(realm, id, now));
         if ids.is_empty() {
             return;
         }
         match self.queue.is_empty() {
-            true => self.notify_order(ApplyOut::Gone { to: from, ids }),
-            false => self.unknown_touches.push((from, ids)),
+            true => self.notify_order(ApplyOut::Expired { to: from, ids }),
+            false => self.unknown_keep_alives.push((from, ids)),
         }
     }
 
-    /// Notifies the edges of a replaced state before sending any new results. Waits if an edge's lane is full.
-    fn announce_jump(&mut self) {
-        let edges = &mut self.lanes.edges;
-        self.jumped.retain(|&(lane, below)| {
-            let (tx, _) = &mut edges[usize::from(lane)];
-            let full = tx.room() == 0;
-            if !full {
-                tx.send(EdgeOut::Unknown { below });
+    /// Notifies the edges of a replaced state, before any new outcomes are sent. Retries later if an edge's channel is full.
+    fn notify_state_reset(&mut self) {
+        let edges = &mut self.channels.edges;
+        self.pending_resets.retain(|&(edge_index, below)| {
+            let (tx, _) = &mut edges[usize::from(edge_index)];
+            let is_full = tx.free_slots() == 0;
+            if !is_full {
+                tx.send(EdgeOut::OutcomesUnknown { below_sequence: below });
             }
-            full
+            is_full
         });
     }
 
-    fn take_order(&mut self) {
-        while let Some(parcel) = self.lanes.order.1.take() {
-            match parcel {
+    fn drain_order_messages(&mut self) {
+        while let Some(message) = self.channels.order.1.try_recv() {
+            match message {
                 ApplyIn::Committed(batches) => self.queue.extend(batches),
-                ApplyIn::OpenAt(index) => self.open_at(index),
-                ApplyIn::ReadAt { index, reads } => self.waiting.entry(index).or_default().extend(reads),
-                ApplyIn::Standing(standing) => {
-                    if standing.members != self.standing.members {
-                        self.machine.set_members(standing.members.clone());
+                ApplyIn::MinReadIndex(index) => self.set_min_read_index(index),
+                ApplyIn::ReadAt { index, reads } => {
+                    self.waiting_reads.entry(index).or_default().extend(reads)
+                }
+                ApplyIn::ClusterView(cluster_view) => {
+                    if cluster_view.members != self.cluster_view.members {
+                        self.machine.set_members(cluster_view.members.clone());
                     }
-                    self.standing = standing;
+                    self.cluster_view = cluster_view;
                 }
                 ApplyIn::Leading(epoch) => {
                     self.clock = None;
                     self.leading_epoch = epoch;
-                    self.leading = planted::is(Bug::LeadBeforeOpen) && epoch.is_some();
-                    self.due_pending = 0;
-                    self.unknown_touches.clear();
-                    if self.leading {
-                        self.machine.lead(self.ticks);
+                    self.is_leader = planted::is(Bug::LeadBeforeOpen) && epoch.is_some();
+                    self.pending_timer_commands = 0;
+                    self.unknown_keep_alives.clear();
+                    if self.is_leader {
+                        self.machine.on_become_leader(self.ticks);
                     } else if epoch.is_some() {
                         // This node's time from an earlier epoch may be ahead of the cluster's time.
                         self.ticks = Nanos(0);
                     }
                 }
-                ApplyIn::Clock { at, ticks } => (self.clock, self.tick_at) = (Some((at, ticks)), at),
-                ApplyIn::Room(bytes) => self.machine.set_room(bytes),
-                ApplyIn::Touches { from, at, ids } => {
-                    self.ticks = self.ticks.max(at);
-                    self.touch(from, ids);
+                ApplyIn::Clock { local_time: time, ticks } => {
+                    (self.clock, self.tick_at) = (Some((time, ticks)), time)
                 }
-                parcel => self.take_storage(parcel),
+                ApplyIn::QuorumCapacity(bytes) => self.machine.set_size_limit(bytes),
+                ApplyIn::KeepAlives { from, time, ids } => {
+                    self.ticks = self.ticks.max(time);
+                    self.keep_alive(from, ids);
+                }
+                message => self.handle_storage_message(message),
             }
         }
     }
 
     // Commands.
 
-    /// Whether the lanes to the edges and to order have room for a batch's output. Batches wait while they do not.
-    fn others_have_room(&self) -> bool {
-        self.lanes.order.0.room() > 4 && self.lanes.edges.iter().all(|(tx, _)| tx.room() > 4)
+    /// Whether the channels to the edges and to the order stage have capacity for a batch's output.
+    fn has_output_capacity(&self) -> bool {
+        self.channels.order.0.free_slots() > 4
+            && self.channels.edges.iter().all(|(tx, _)| tx.free_slots() > 4)
     }
 
-    fn apply_some(&mut self) {
+    fn apply_batches(&mut self) {
         let mut budget = COMMANDS_PER_TURN;
-        let before = self.applied;
-        while budget > 0 && self.others_have_room() && !self.is_held_back() {
-            let next = self.queue.front().filter(|batch| batch.index() <= self.reads.upto);
+        let applied_before = self.applied;
+        while budget > 0 && self.has_output_capacity() && !self.is_write_stalled() {
+            let next = self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
             let Some(batch) = next.cloned() else { break };
             assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");
             match self.apply_batch(&batch, &mut budget) {
                 Ok(true) => {
                     self.queue.pop_front();
-                    self.at = Cursor::default();
+                    self.cursor = Cursor::default();
                     self.applied = batch.index();
-                    self.after_batch(&batch);
+                    self.finish_batch(&batch);
                 }
                 Ok(false) => {}
-                Err(why) => return self.halt(why),
+                Err(error) => return self.halt(error),
             }
-            self.hand_out(batch.index());
+            self.send_outcomes(batch.index());
         }
-        self.work += (COMMANDS_PER_TURN - budget) * work::COMMAND;
-        if self.applied > before {
-            let (own, size) = (std::mem::take(&mut self.own), self.machine.weigh());
-            self.lanes.order.0.post(ApplyOut::Applied { index: self.applied, own, size });
+        self.work += (COMMANDS_PER_TURN - budget) * work::COMMAND_COST;
+        if self.applied > applied_before {
+            let (applied_sequences, size) =
+                (std::mem::take(&mut self.applied_sequences), self.machine.update_size_estimate());
+            self.channels.order.0.send_or_queue(ApplyOut::Applied {
+                index: self.applied,
+                applied_sequences,
+                state_size: size,
+            });
         }
     }
 
     /// Returns true when the whole batch is applied.
     fn apply_batch(&mut self, batch: &Batch, budget: &mut usize) -> Result<bool, String> {
-        let head = batch.head();
-        let mut stamp =
-            Stamp { index: head.index, wall_ms: head.wall_ms, ticks: head.ticks, ..Stamp::default() };
+        let header = batch.header();
+        let mut ctx = ApplyContext {
+            index: header.index,
+            wall_ms: header.wall_ms,
+            ticks: header.ticks,
+            ..ApplyContext::default()
+        };
         if planted::is(Bug::ApplyOwnClock) {
-            stamp.wall_ms += u64::from(self.me.0);
+            ctx.wall_ms += u64::from(self.node_id.0);
         }
-        self.ticks = self.ticks.max(head.ticks);
-        if let Some(seen) = self.witnessed.as_mut().filter(|_| self.at.prefetched == 0) {
-            seen.push(batch.clone());
+        self.ticks = self.ticks.max(header.ticks);
+        if let Some(recorded) = self.recorded_batches.as_mut().filter(|_| self.cursor.prefetch_offset == 0) {
+            recorded.push(batch.clone());
         }
         let body = batch.body();
-        while self.at.offset < body.len() {
-            if std::mem::take(&mut self.sent_early) && (!self.others_have_room() || self.must_answer()) {
+        while self.cursor.offset < body.len() {
+            if std::mem::take(&mut self.sent_early)
+                && (!self.has_output_capacity() || self.has_blocking_reads())
+            {
                 *budget = 0;
             }
             if *budget == 0 {
                 return Ok(false);
             }
             *budget -= 1;
-            let mut rest = &body[self.at.offset..];
-            if self.at.offset >= self.at.prefetched {
-                self.at.prefetched = self.at.offset + self.machine.foresee(rest).max(1);
-                *budget = budget.saturating_sub(self.fresh_copies() * COMMANDS_PER_COPY);
+            let mut rest = &body[self.cursor.offset..];
+            if self.cursor.offset >= self.cursor.prefetch_offset {
+                self.cursor.prefetch_offset = self.cursor.offset + self.machine.prefetch(rest).max(1);
+                *budget = budget.saturating_sub(self.take_copied_page_count() * COMMANDS_PER_COPY);
             }
-            let command = Command::take(&mut rest).ok_or_else(|| broken(batch))?;
+            let command = Command::decode(&mut rest).ok_or_else(|| invalid_command_error(batch))?;
             let applied =
-                self.with_leaves(&command, |apply| apply.apply_command(&stamp, &command)).transpose()?;
+                self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
             if applied != Some(true) {
-                self.at.again |= applied.is_some();
+                self.cursor.in_progress |= applied.is_some();
                 *budget = 0;
                 return Ok(false);
             }
-            let extra = self.effects.changes.len() / CHANGES_PER_COMMAND + self.effects.work / work::COMMAND;
-            *budget = budget.saturating_sub(extra + self.effects.reply.len() / work::COMMAND);
-            if self.at.again {
-                *budget = 0; // Reads have waited for this command.
+            let extra_cost = self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND
+                + self.effects.work / work::COMMAND_COST;
+            *budget = budget.saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
+            if self.cursor.in_progress {
+                *budget = 0; // End the turn, so that the reads that waited for this command can run.
             }
             if command.envelope.origin == Origin::default() {
-                self.due_pending = self.due_pending.saturating_sub(1);
+                self.pending_timer_commands = self.pending_timer_commands.saturating_sub(1);
             }
-            self.at = Cursor { offset: body.len() - rest.len(), again: false, ..self.at };
+            self.cursor = Cursor { offset: body.len() - rest.len(), in_progress: false, ..self.cursor };
         }
         Ok(true)
     }
 
     /// Returns false if the command needs another turn.
-    fn apply_command(&mut self, stamp: &Stamp, command: &Command<'_>) -> Result<bool, String> {
+    fn apply_command(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<bool, String> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
-        let mine = origin.node() == self.me && origin.boot() == self.boot;
-        let lane = usize::from(origin.lane());
-        let mine = mine && lane < self.outcomes.len();
-        let fresh = match self.machine.apply(stamp, command, mine, &mut self.effects) {
-            Ok(Applied::Again) => return Ok(false),
-            Ok(Applied::Done) => true,
-            Ok(Applied::Dropped(_)) => false, // The first copy of it had the outcome.
-            Err(why) => return Err(why.to_string()),
+        let is_local = origin.node() == self.node_id && origin.boot() == self.boot;
+        let edge_index = usize::from(origin.edge_id());
+        let is_local = is_local && edge_index < self.outcomes.len();
+        let is_new = match self.machine.apply(ctx, command, is_local, &mut self.effects) {
+            Ok(ApplyResult::Pending) => return Ok(false),
+            Ok(ApplyResult::Done) => true,
+            Ok(ApplyResult::Dropped(_)) => false, // A duplicate, whose first copy produced the outcome.
+            Err(error) => return Err(error.to_string()),
         };
-        self.has_start |= fresh && sequence == 1;
+        self.has_first_command |= is_new && sequence == 1;
         let bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
-        if bytes > self.largest.1 {
-            (self.largest.1, self.largest.2) = (bytes, command.envelope);
+        if bytes > self.largest_command.1 {
+            (self.largest_command.1, self.largest_command.2) = (bytes, command.envelope);
         }
         if !self.effects.changes.is_empty() {
             self.changes.bytes.extend_from_slice(&self.effects.changes);
             self.changes.items.push((realm, self.changes.bytes.len() as u32));
         }
-        if mine && fresh {
-            let outcomes = &mut self.outcomes[lane];
+        if is_local && is_new {
+            let outcomes = &mut self.outcomes[edge_index];
             outcomes.replies.extend_from_slice(&self.effects.reply);
             outcomes.items.push((sequence, outcomes.replies.len() as u32));
-            match self.own.iter_mut().find(|own| usize::from(own.0) == lane) {
-                Some(own) => own.1 = sequence,
-                None => self.own.push((lane as u8, sequence)),
+            match self.applied_sequences.iter_mut().find(|entry| usize::from(entry.0) == edge_index) {
+                Some(entry) => entry.1 = sequence,
+                None => self.applied_sequences.push((edge_index as u8, sequence)),
             }
-            self.reads_after[lane].reach(sequence);
-            if self.reads_after[lane].is_ready() {
-                self.hand_out(stamp.index);
-                self.answer_ready(lane);
+            self.deferred_reads[edge_index].advance_to(sequence);
+            if self.deferred_reads[edge_index].has_ready() {
+                self.send_outcomes(ctx.index);
+                self.serve_ready_reads(edge_index);
                 self.sent_early = true;
             }
         }
         Ok(true)
     }
 
-    /// Sends one parcel to each edge that has to deliver changes, which come first, or outcomes.
-    fn hand_out(&mut self, index: Index) {
-        self.publish_users();
+    /// Sends one message to each edge that has changes or outcomes to deliver. The edge delivers the changes first.
+    fn send_outcomes(&mut self, index: Index) {
+        self.publish_auth_state();
         let changes = Arc::new(std::mem::take(&mut self.changes));
-        for ((tx, _), outcomes) in self.lanes.edges.iter_mut().zip(&mut self.outcomes) {
+        for ((tx, _), outcomes) in self.channels.edges.iter_mut().zip(&mut self.outcomes) {
             if outcomes.items.is_empty() && changes.items.is_empty() {
                 continue;
             }
-            let room = (outcomes.items.len(), outcomes.replies.len());
-            let mut parcel = std::mem::take(outcomes);
-            parcel.index = index;
+            let capacity = (outcomes.items.len(), outcomes.replies.len());
+            let mut message = std::mem::take(outcomes);
+            message.index = index;
             if planted::is(Bug::RepliesBeforeEvents) && !changes.items.is_empty() {
-                tx.send(EdgeOut::Outcomes(std::mem::take(&mut parcel)));
+                tx.send(EdgeOut::Outcomes(std::mem::take(&mut message)));
             }
-            parcel.changes = changes.clone();
-            tx.send(EdgeOut::Outcomes(parcel));
+            message.changes = changes.clone();
+            tx.send(EdgeOut::Outcomes(message));
             // The next turn is likely to be about as large.
-            outcomes.items.reserve(room.0);
-            outcomes.replies.reserve(room.1.min(reads::PARCEL_BYTES));
+            outcomes.items.reserve(capacity.0);
+            outcomes.replies.reserve(capacity.1.min(reads::MESSAGE_BYTES));
         }
     }
 
     pub(crate) fn announce_level(&mut self) {
-        let level = self.machine.core().level();
-        if std::mem::replace(&mut self.level, level) != level {
-            self.notify_order(ApplyOut::Level(level));
+        let feature_level = self.machine.core().level();
+        if std::mem::replace(&mut self.feature_level, feature_level) != feature_level {
+            self.notify_order(ApplyOut::FeatureLevel(feature_level));
         }
     }
 
-    fn after_batch(&mut self, batch: &Batch) {
+    fn finish_batch(&mut self, batch: &Batch) {
         self.machine.end_batch();
         self.announce_level();
-        if batch.has(flag::OPEN) && self.leading_epoch == Some(batch.head().epoch) && !self.leading {
-            self.leading = true;
-            self.machine.lead(self.ticks);
+        if batch.has_flag(flag::EPOCH_START)
+            && self.leading_epoch == Some(batch.header().epoch)
+            && !self.is_leader
+        {
+            self.is_leader = true;
+            self.machine.on_become_leader(self.ticks);
         }
         let index = batch.index();
-        if std::mem::take(&mut self.has_start) || index.0.is_multiple_of(self.digest_every) {
-            self.lanes.order.0.post(ApplyOut::Digest { index, digest: self.machine.digest() });
+        if std::mem::take(&mut self.has_first_command) || index.0.is_multiple_of(self.digest_interval) {
+            self.channels.order.0.send_or_queue(ApplyOut::Digest { index, digest: self.machine.digest() });
         }
-        self.last = Base::of(batch.head());
+        self.last_applied = Base::from_header(batch.header());
         self.save_after(batch);
         self.freeze_for_backups();
     }
 
-    /// Leader: proposes the commands of expired timers. Returns when to look again.
-    fn propose_due(&mut self) -> Nanos {
-        let Some((at, ticks)) = self.clock.filter(|_| self.leading) else { return Nanos::MAX };
-        let next = self.machine.next_due();
+    /// On the leader, proposes the commands of expired timers. Returns the time of the next check.
+    fn propose_timer_commands(&mut self) -> Nanos {
+        let Some((time, ticks)) = self.clock.filter(|_| self.is_leader) else { return Nanos::MAX };
+        let next = self.machine.next_deadline();
         if next > self.ticks {
-            return if next == Nanos::MAX { next } else { at.plus(next.since(ticks)).max(self.tick_at) };
+            return if next == Nanos::MAX { next } else { time.plus(next.since(ticks)).max(self.tick_at) };
         }
-        let limit = DUE_PENDING_MAX - self.due_pending.min(DUE_PENDING_MAX);
-        if limit == 0 || self.lanes.order.0.room() < 4 {
+        let limit = TIMER_COMMANDS_MAX - self.pending_timer_commands.min(TIMER_COMMANDS_MAX);
+        if limit == 0 || self.channels.order.0.free_slots() < 4 {
             return self.tick_at;
         }
         let mut commands = Vec::new();
-        let count = self.machine.due(self.ticks, limit, &mut commands);
+        let count = self.machine.poll_due_commands(self.ticks, limit, &mut commands);
         if count > 0 {
-            self.due_pending += count;
-            self.notify_order(ApplyOut::Due { count: count as u32, commands });
+            self.pending_timer_commands += count;
+            self.notify_order(ApplyOut::TimerCommands { count: count as u32, commands });
         }
         self.tick_at
     }
 
-    /// Sends order a message that it must act on, and asks for another turn: order has already run in this round, and nothing
-    /// else may wake the loop. Mere progress is not sent this way: it can wait for order's next turn.
-    fn notify_order(&mut self, news: ApplyOut) {
-        self.told = true;
-        self.lanes.order.0.post(news);
+    /// Sends the order stage an urgent message and requests another turn. The order stage has already run in this round, and
+    /// nothing else may wake the event loop. Progress reports do not use this, because they can wait.
+    fn notify_order(&mut self, event: ApplyOut) {
+        self.notified_order = true;
+        self.channels.order.0.send_or_queue(event);
     }
 
-    fn halt(&mut self, why: String) {
+    fn halt(&mut self, reason: String) {
         self.halted = true;
-        self.notify_order(ApplyOut::Halt(why));
+        self.notify_order(ApplyOut::Halt(reason));
     }
 }
 
-fn broken(batch: &Batch) -> String {
+fn invalid_command_error(batch: &Batch) -> String {
     format!(
         "batch {} of epoch {} contains an invalid command; its leader runs another release",
         batch.index(),

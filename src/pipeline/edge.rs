@@ -1,36 +1,38 @@
-//! The edge stage: connections of clients, their sessions, and the two streams between them and the other stages.
+//! The edge stage serves client connections and their sessions, and relays requests to the order and apply stages.
 //!
-//! It owns the connections, the requests that are not answered yet, and all output that waits to be sent. It knows no protocol
-//! (the doors do) and no order of commands beyond its own lane's. Its memory is bounded: permits limit the requests in flight; if
-//! a client does not read its output, the edge stops reading from it; if the node's account is full, it closes connections.
+//! An edge owns its connections, their pending requests and their unsent output. It leaves protocols to the doors, and knows only
+//! the order of its own commands. Its memory is bounded in three ways. Permits limit the requests in flight. The edge stops
+//! reading from a client that does not read its output. It closes connections when the node's memory account is full.
 
+mod admin;
 mod connections;
 mod counters;
 mod doors;
+pub mod harness;
 mod limits;
-pub mod rig;
-mod roster;
 
 use std::sync::Arc;
 
+pub use admin::{ConnectionInfo, ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
 use connections::Connections;
 pub use counters::Counters;
-pub use doors::Accepted;
-pub use limits::Limits;
+pub use doors::AcceptedConnection;
+pub use limits::ConnectionLimits;
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
-use quorate_doors::{Answer, Bounds, Doors, Level, NAMES, NOBODY, Outcome, Who};
-use quorate_observe::{Latency, Published};
+use quorate_doors::{
+    Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, ReadResult, RequestLimits, Requester,
+};
+use quorate_observe::{Latency, SharedHistogram};
 use quorate_state::RealmId;
-pub use roster::{Cost, Errand, Listed, Roster, Row};
 
-use crate::account::{Abandoned, Account};
-use crate::lane::{self, Rx, Tx};
-use crate::parcel::{Answers, EdgeIn, EdgeOut, Intake, Outcomes, Reads};
+use crate::account::{AbandonedReads, MemoryAccount};
+use crate::channel::{self, Rx, Tx};
+use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
 
-/// The lanes of one edge. Apply sends outcomes, answers and changes on one lane, so an event never comes after
-/// the data that it announces.
-pub struct Lanes {
+/// The channels of one edge. Apply sends outcomes, read responses and changes on a single channel, so a watch event never arrives
+/// after a response that shows the change.
+pub struct EdgeChannels {
     pub to_order: Tx<EdgeIn>,
     /// Local reads.
     pub to_apply: Tx<Reads>,
@@ -39,464 +41,498 @@ pub struct Lanes {
 }
 
 pub struct Edge {
-    lane: u8,
-    lanes: Lanes,
+    edge_id: u8,
+    channels: EdgeChannels,
     doors: Doors,
     connections: Connections,
     /// This node is in contact with a leader that a quorum follows.
     serving: bool,
-    /// Parcels wait for room in a lane.
-    held_back: bool,
+    /// Outgoing messages are waiting for a free slot in a channel.
+    is_backpressured: bool,
     /// Clients have connected, sent something or disconnected since the last turn.
     has_events: bool,
-    /// Parcels taken in.
-    taken: u64,
-    /// The last parcel from apply, while it is not passed on completely.
-    passing: Option<Passing>,
+    messages_received: u64,
+    /// The current message from apply, until it is fully delivered.
+    delivery: Option<Delivery>,
     /// Indexed by door. The last entry is for clients that have disconnected meanwhile.
-    latencies: Vec<[Tally; OPS.len()]>,
+    latencies: Vec<[LatencyRecorder; OP_NAMES.len()]>,
 }
 
-/// A parcel that is being passed on to the sessions. One change may concern thousands of them, so a turn may end in the middle of
-/// it.
-enum Passing {
-    Outcomes { parcel: Outcomes, change: usize, item: usize },
-    Answers { parcel: Answers, item: usize },
+/// A message that is being delivered to the sessions. One change may affect thousands of sessions, so delivery can span several
+/// turns.
+enum Delivery {
+    Outcomes { message: Outcomes, next_change: usize, next_item: usize },
+    Responses { message: ReadResponses, next_item: usize },
 }
 
 /// Kinds of operations whose latencies are measured separately.
-const OPS: [&str; 3] = ["write", "read", "read_local"];
+const OP_NAMES: [&str; 3] = ["write", "read", "read_local"];
 const WRITE: usize = 0;
 const READ: usize = 1;
 const READ_LOCAL: usize = 2;
 
 /// How long clients of one door have waited for one kind of operation.
-pub struct Waited {
+pub struct OpLatency {
     pub door: &'static str,
     pub op: &'static str,
-    pub latency: Published,
+    pub latency: SharedHistogram,
 }
 
-/// Groups of requests in one turn have waited equally long: each group is recorded at once.
+/// Records each run of equal latencies with one histogram update. Requests that complete in the same turn often have equal
+/// latencies.
 #[derive(Default)]
-struct Tally {
+struct LatencyRecorder {
     latency: Latency,
-    span: Nanos,
+    duration: Nanos,
     count: u64,
 }
 
-impl Tally {
-    fn took(&mut self, span: Nanos) {
-        if span != self.span {
-            self.record();
-            self.span = span;
+impl LatencyRecorder {
+    fn record(&mut self, duration: Nanos) {
+        if duration != self.duration {
+            self.flush();
+            self.duration = duration;
         }
         self.count += 1;
     }
 
-    fn record(&mut self) {
+    fn flush(&mut self) {
         if self.count > 0 {
-            self.latency.record_n(self.span, std::mem::take(&mut self.count));
+            self.latency.record_n(self.duration, std::mem::take(&mut self.count));
         }
     }
 
-    /// Returns when it has to be called again.
+    /// Returns the time of the next call.
     fn publish(&mut self, now: Nanos) -> Nanos {
-        self.record();
+        self.flush();
         self.latency.publish(now)
     }
 }
 
-/// Parcels taken in one turn; the others wait for the next turn, so that sockets are served in between.
-const PARCELS_PER_TURN: usize = 16;
+/// Limits the messages handled per turn, so that sockets are not starved.
+const MESSAGES_PER_TURN: usize = 16;
 
 impl Edge {
-    /// `origin` names this lane for this boot of the node: its commands count from 1 within it.
-    pub fn new(origin: Origin, bounds: Bounds, limits: Limits, doors: Doors, lanes: Lanes) -> Edge {
-        let connections = Connections::new(origin, bounds, limits);
+    /// `origin` identifies this edge for this boot of the node. Its sequence numbers start at 1.
+    pub fn new(
+        origin: Origin,
+        request_limits: RequestLimits,
+        limits: ConnectionLimits,
+        doors: Doors,
+        channels: EdgeChannels,
+    ) -> Edge {
+        let connections = Connections::new(origin, request_limits, limits);
         Edge {
-            lane: origin.lane(),
-            lanes,
+            edge_id: origin.edge_id(),
+            channels,
             doors,
             connections,
             serving: false,
-            held_back: false,
+            is_backpressured: false,
             has_events: false,
-            taken: 0,
-            passing: None,
+            messages_received: 0,
+            delivery: None,
             latencies: (0..=NAMES.len()).map(|_| Default::default()).collect(),
         }
     }
 
-    /// Charges this lane's clients to the account of the whole node. Until then the lane has an account of its own.
-    pub fn charge_to(&mut self, account: Arc<Account>, lane: usize) {
-        (self.connections.memory.account, self.connections.memory.lane) = (account, lane);
+    /// Charges this edge's clients to the node-wide account. Until this call, the edge uses a private account.
+    pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
+        (self.connections.memory.account, self.connections.memory.edge_id) = (account, edge_id);
     }
 
-    /// For `Apply::skip_reads`.
-    pub fn abandoned(&self) -> Arc<Abandoned> {
+    /// For `Apply::set_abandoned_reads`.
+    pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
         self.connections.memory.abandoned.clone()
     }
 
-    /// For the metrics page; any thread may read them.
+    /// The counters for the metrics page. Any thread may read them.
     pub fn counters(&self) -> Arc<Counters> {
         self.connections.counters.clone()
     }
 
-    /// For requests of operators.
-    pub fn roster(&self) -> Arc<Roster> {
-        self.connections.roster.clone()
+    /// The handle through which the admin port sends commands to this edge.
+    pub fn admin_handle(&self) -> Arc<EdgeAdminHandle> {
+        self.connections.admin_handle.clone()
     }
 
     /// Latencies from parsing a request to its reply: writes, linearizable reads and local reads of each door.
-    pub fn latencies(&self) -> Vec<Waited> {
+    pub fn latencies(&self) -> Vec<OpLatency> {
         let doors = NAMES.iter().copied().chain(["gone"]).zip(&self.latencies);
-        let each = |(door, tallies): (&'static str, &[Tally; OPS.len()])| {
-            let waited =
-                |(op, tally): (&'static str, &Tally)| Waited { door, op, latency: tally.latency.published() };
-            OPS.into_iter().zip(tallies).map(waited).collect::<Vec<_>>()
+        let door_latencies = |(door, recorders): (&'static str, &[LatencyRecorder; OP_NAMES.len()])| {
+            let op_latency = |(op, recorder): (&'static str, &LatencyRecorder)| OpLatency {
+                door,
+                op,
+                latency: recorder.latency.published(),
+            };
+            OP_NAMES.into_iter().zip(recorders).map(op_latency).collect::<Vec<_>>()
         };
-        doors.flat_map(each).collect()
+        doors.flat_map(door_latencies).collect()
     }
 
     /// Requests that a door issues itself are not counted as client latency.
-    fn took(&mut self, conn: ConnId, op: usize, since: Nanos) {
-        if conn.slot != NOBODY {
+    fn record_latency(&mut self, conn: ConnId, op: usize, started_at: Nanos) {
+        if conn.slot != INTERNAL_SLOT {
             let door = self.connections.door_of(conn).unwrap_or(NAMES.len());
-            self.latencies[door][op].took(self.connections.now.since(since));
+            self.latencies[door][op].record(self.connections.now.since(started_at));
         }
     }
 
-    /// Counts the commands and queries that sessions have issued, accepted connections and parcels taken: it does not change
-    /// while clients send only heartbeats.
-    pub fn activity(&self) -> u64 {
-        self.connections.pending.issued + self.connections.counters.accepted.read() + self.taken
+    /// The sum of issued commands and queries, accepted connections and received messages. It stays constant while clients send
+    /// only heartbeats.
+    pub fn activity_count(&self) -> u64 {
+        self.connections.pending.issued_count
+            + self.connections.counters.accepted.read()
+            + self.messages_received
     }
 
     /// All work that this stage has counted, in the unit of `quorate_base::work`.
-    pub fn work(&self) -> usize {
+    pub fn total_work(&self) -> usize {
         self.connections.work
     }
 
-    /// Whether a client waits for an answer.
-    pub fn is_waited_for(&self) -> bool {
-        self.connections.pending.writing().0 + self.connections.pending.reading() > 0
+    /// Whether any client is waiting for a response.
+    pub fn has_pending_requests(&self) -> bool {
+        self.connections.pending.pending_writes().0 + self.connections.pending.read_count() > 0
     }
 
-    /// Describes what took most of this round.
-    pub fn doing(&self) -> String {
-        self.connections.doing()
+    /// Describes the main work of this round, to help diagnose a slow round.
+    pub fn describe_work(&self) -> String {
+        self.connections.describe_work()
     }
 
-    /// Whether something waits for a send in flight.
-    pub fn awaits_sent(&self) -> bool {
-        self.connections.awaits_sent()
+    /// Whether any connection is waiting for an in-flight send to complete.
+    pub fn is_blocked_on_send(&self) -> bool {
+        self.connections.is_blocked_on_send()
     }
 
-    /// The origin of all commands from this lane.
+    /// The origin of all commands from this edge.
     pub fn origin(&self) -> Origin {
         self.connections.pending.origin()
     }
 
-    /// Whether this connection belongs to one of its clients.
-    pub fn has(&self, conn: ConnId) -> bool {
-        self.connections.has(conn)
+    /// Whether this edge owns the connection.
+    pub fn has_connection(&self, conn: ConnId) -> bool {
+        self.connections.contains(conn)
     }
 
     /// Whether there is anything to do in the next turn.
-    pub fn has_news(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         self.has_events
-            || self.held_back
-            || self.passing.is_some()
-            || !(self.lanes.from_order.is_empty() && self.lanes.from_apply.is_empty())
-            || self.connections.has_kept_input()
+            || self.is_backpressured
+            || self.delivery.is_some()
+            || !(self.channels.from_order.is_empty() && self.channels.from_apply.is_empty())
+            || self.connections.has_buffered_input()
     }
 
     pub fn on_net<N: Net>(&mut self, now: Nanos, event: NetEvent<'_>, net: &mut N) {
         self.connections.now = now;
-        let mut is_commit_notice = true;
+        let mut needs_turn = true;
         match event {
-            NetEvent::Accepted { conn, at, from, by } => {
-                let come = Accepted { at, from, by };
-                self.connections.accept(&mut self.doors, conn, &come, net);
+            NetEvent::Accepted { conn, listener, from, identity } => {
+                let accepted = AcceptedConnection { listener, remote_addr: from, identity };
+                self.connections.accept(&mut self.doors, conn, &accepted, net);
             }
             NetEvent::Bytes { conn, bytes } => self.connections.on_bytes(&mut self.doors, conn, bytes, net),
-            NetEvent::Sent { conn, buffer } => is_commit_notice = self.connections.on_sent(conn, buffer),
-            NetEvent::Ended { conn, .. } => self.connections.on_ended(&mut self.doors, conn),
-            NetEvent::Datagrams { at, all } => self.doors.on_datagrams(at, all, &mut self.connections),
+            NetEvent::Sent { conn, buffer } => needs_turn = self.connections.on_sent(conn, buffer),
+            NetEvent::Closed { conn, .. } => self.connections.on_closed(&mut self.doors, conn),
+            NetEvent::Datagrams { listener, datagrams } => {
+                self.doors.on_datagrams(listener, datagrams, &mut self.connections)
+            }
             NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {} // Edges never dial.
         }
-        self.has_events |= is_commit_notice;
+        self.has_events |= needs_turn;
     }
 
-    /// Takes parcels from apply and order, passes on the requests that clients have sent since the last turn, and sends each
-    /// connection all its waiting output at once.
+    /// Handles messages from apply and order, submits the requests received since the last turn, and flushes each connection's
+    /// output in one send.
     pub fn turn<N: Net>(&mut self, now: Nanos, net: &mut N) -> Turn {
         self.connections.begin_turn(now);
         self.has_events = false;
         self.doors.on_turn(now, &mut self.connections);
-        let mut again = self.take_parcels();
-        again |= self.connections.walk(&mut self.doors);
-        again |= self.connections.serve_operators(&self.doors);
-        self.connections.on_alarms(&mut self.doors);
-        again |= self.connections.resume(&mut self.doors, net);
-        self.send_parcels();
+        let mut has_more = self.receive_messages();
+        has_more |= self.connections.scan_connections(&mut self.doors);
+        has_more |= self.connections.serve_admin_requests(&self.doors);
+        self.connections.fire_timers(&mut self.doors);
+        has_more |= self.connections.resume(&mut self.doors, net);
+        self.send_messages();
         self.connections.flush(&mut self.doors, net);
-        for (by, all) in self.connections.pending.datagrams.iter_mut().filter(|(_, all)| !all.is_empty()) {
-            net.send_datagrams(*by, all);
-            all.clear();
+        for (listener, datagrams) in
+            self.connections.pending.datagrams.iter_mut().filter(|(_, datagrams)| !datagrams.is_empty())
+        {
+            net.send_datagrams(*listener, datagrams);
+            datagrams.clear();
         }
-        self.connections.gauge();
+        self.connections.update_gauges();
         let Connections { memory, pending, .. } = &self.connections;
-        memory.account.publish(memory.lane, memory.usage, pending.bytes(), self.lanes.from_apply.bytes());
+        memory.account.publish(
+            memory.edge_id,
+            memory.usage,
+            pending.bytes(),
+            self.channels.from_apply.bytes(),
+        );
         let (watches, leases) = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
-        let publish = self.latencies.iter_mut().flatten().map(|tally| tally.publish(now)).min();
+        let next_publish_at = self.latencies.iter_mut().flatten().map(|recorder| recorder.publish(now)).min();
         let mut deadline =
-            self.connections.deadline().min(self.doors.deadline()).min(publish.unwrap_or(Nanos::MAX));
-        if self.held_back {
-            deadline = deadline.min(now.plus(lane::RETRY));
+            self.connections.deadline().min(self.doors.deadline()).min(next_publish_at.unwrap_or(Nanos::MAX));
+        if self.is_backpressured {
+            deadline = deadline.min(now.plus(channel::RETRY_INTERVAL));
         }
-        Turn { again, deadline }
+        Turn { has_more_work: has_more, deadline }
     }
 
-    /// Returns true if there may be more parcels.
-    fn take_parcels(&mut self) -> bool {
+    /// Returns true if more messages may be waiting.
+    fn receive_messages(&mut self) -> bool {
         self.drain_order();
-        for _ in 0..PARCELS_PER_TURN {
-            if self.passing.is_none() {
-                let Some(parcel) = self.lanes.from_apply.take() else { return false };
-                self.take_in(parcel);
+        for _ in 0..MESSAGES_PER_TURN {
+            if self.delivery.is_none() {
+                let Some(message) = self.channels.from_apply.try_recv() else { return false };
+                self.handle_message(message);
             }
-            if !self.pass_on() {
+            if !self.deliver() {
                 break;
             }
         }
         true
     }
 
-    /// Order's lane is bounded and its parcels are small; all of them are taken.
+    /// Needs no per-turn limit, because the channel from order is bounded and its messages are small.
     fn drain_order(&mut self) {
-        while let Some(parcel) = self.lanes.from_order.take() {
-            self.take_in(parcel);
+        while let Some(message) = self.channels.from_order.try_recv() {
+            self.handle_message(message);
         }
     }
 
-    fn take_in(&mut self, parcel: EdgeOut) {
-        self.taken += 1;
-        if let EdgeOut::Outcomes(Outcomes { index, .. }) | EdgeOut::Answers(Answers { index, .. }) = &parcel {
+    fn handle_message(&mut self, message: EdgeOut) {
+        self.messages_received += 1;
+        if let EdgeOut::Outcomes(Outcomes { index, .. })
+        | EdgeOut::ReadResponses(ReadResponses { index, .. }) = &message
+        {
             self.connections.pending.applied = self.connections.pending.applied.max(*index);
         }
-        match parcel {
-            EdgeOut::Outcomes(parcel) => {
-                self.passing = Some(Passing::Outcomes { parcel, change: 0, item: 0 })
+        match message {
+            EdgeOut::Outcomes(message) => {
+                self.delivery = Some(Delivery::Outcomes { message, next_change: 0, next_item: 0 })
             }
-            EdgeOut::Answers(parcel) => self.passing = Some(Passing::Answers { parcel, item: 0 }),
+            EdgeOut::ReadResponses(message) => {
+                self.delivery = Some(Delivery::Responses { message, next_item: 0 })
+            }
             EdgeOut::Serving(serving) => {
                 self.connections.on_serving(serving);
                 self.serving = serving;
                 self.announce();
             }
-            EdgeOut::Standing(standing) => {
-                self.connections.pending.standing = standing;
+            EdgeOut::ClusterView(cluster_view) => {
+                self.connections.pending.cluster_view = cluster_view;
                 self.announce();
             }
             EdgeOut::ReadsFailed(tags) => {
                 self.connections.counters.reads_failed.add(tags.len() as u64);
-                tags.into_iter().for_each(|tag| self.answer(tag, Answer::Unconfirmed));
+                tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
             }
-            EdgeOut::Changed { tag, verdict } => self.answer(tag, Answer::Changed(verdict)),
-            EdgeOut::Revoked(pictures) => self.connections.memory.revoked = Some(pictures),
-            EdgeOut::Gone(ids) => {
+            EdgeOut::MemberChangeResult { tag, verdict } => {
+                self.complete_read(tag, ReadResult::MemberChange(verdict))
+            }
+            EdgeOut::Revoked(views) => self.connections.memory.revoked = Some(views),
+            EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
                     if let Some(realm) = RealmId::from_byte(realm) {
-                        self.doors.on_gone(realm, id, &mut self.connections);
+                        self.doors.on_expired(realm, id, &mut self.connections);
                     }
                 }
             }
-            EdgeOut::Unknown { below } => {
-                self.doors.on_jump(&mut self.connections);
-                while self.connections.pending.oldest() < below && self.connections.pending.writing().0 > 0 {
-                    let oldest = self.connections.pending.oldest();
-                    self.settle(oldest, Outcome::Unknown);
+            EdgeOut::OutcomesUnknown { below_sequence } => {
+                self.doors.on_snapshot_restored(&mut self.connections);
+                while self.connections.pending.oldest_sequence() < below_sequence
+                    && self.connections.pending.pending_writes().0 > 0
+                {
+                    let oldest = self.connections.pending.oldest_sequence();
+                    self.complete_write(oldest, Outcome::Unknown);
                 }
             }
         }
     }
 
-    /// The first lane announces this for the whole node.
+    /// Lets the doors announce this node to the cluster. Only edge 0 does so, on behalf of the whole node.
     fn announce(&mut self) {
-        if self.serving && self.lane == 0 {
+        if self.serving && self.edge_id == 0 {
             let doors = &mut self.doors;
-            self.connections.speak_for(u32::MAX, |cx| doors.announce(cx));
+            self.connections.with_door_context(u32::MAX, |cx| doors.announce(cx));
         }
     }
 
-    /// Passes on as much as this turn may. Returns true when the parcel is done.
-    fn pass_on(&mut self) -> bool {
-        let Some(mut passing) = self.passing.take() else { return true };
-        let through = match &mut passing {
-            Passing::Outcomes { parcel, change, item } => {
-                self.pass_changes(parcel, change) && self.pass_outcomes(parcel, item)
+    /// Delivers as much of the current message as the turn's budget allows. Returns true once it is fully delivered.
+    fn deliver(&mut self) -> bool {
+        let Some(mut delivery) = self.delivery.take() else { return true };
+        let is_done = match &mut delivery {
+            Delivery::Outcomes { message, next_change, next_item } => {
+                self.deliver_changes(message, next_change) && self.deliver_outcomes(message, next_item)
             }
-            Passing::Answers { parcel, item } => self.pass_answers(parcel, item),
+            Delivery::Responses { message, next_item } => self.deliver_responses(message, next_item),
         };
-        if !through {
-            self.passing = Some(passing);
+        if !is_done {
+            self.delivery = Some(delivery);
         }
-        through
+        is_done
     }
 
-    fn pass_changes(&mut self, outcomes: &Outcomes, at: &mut usize) -> bool {
+    fn deliver_changes(&mut self, outcomes: &Outcomes, index: &mut usize) -> bool {
         let items = &outcomes.changes.items;
-        while let Some(&(realm, end)) = items.get(*at) {
+        while let Some(&(realm, end)) = items.get(*index) {
             if self.connections.is_budget_spent() {
                 return false;
             }
-            let changes = &outcomes.changes.bytes[begin(items, *at)..end as usize];
+            let changes = &outcomes.changes.bytes[start_offset(items, *index)..end as usize];
             if let Some(realm) = RealmId::from_byte(realm)
                 && !self.doors.on_changes(outcomes.index, realm, changes, &mut self.connections)
             {
                 return false;
             }
-            *at += 1;
+            *index += 1;
         }
         true
     }
 
-    fn pass_outcomes(&mut self, outcomes: &Outcomes, at: &mut usize) -> bool {
-        while let Some(&(sequence, end)) = outcomes.items.get(*at) {
+    fn deliver_outcomes(&mut self, outcomes: &Outcomes, index: &mut usize) -> bool {
+        while let Some(&(sequence, end)) = outcomes.items.get(*index) {
             if self.connections.is_budget_spent() {
                 return false;
             }
-            let reply = &outcomes.replies[begin(&outcomes.items, *at)..end as usize];
-            *at += 1;
-            if sequence < self.connections.pending.oldest() {
-                continue; // A repeat after a change of leader: the client already has its answer.
+            let reply = &outcomes.replies[start_offset(&outcomes.items, *index)..end as usize];
+            *index += 1;
+            if sequence < self.connections.pending.oldest_sequence() {
+                continue; // A duplicate after a leader change. The client already has its response.
             }
-            // Apply handles a lane's commands without a gap. If one is skipped, a snapshot's state contains its outcome: this
-            // node cannot know it.
-            while self.connections.pending.oldest() < sequence {
-                let oldest = self.connections.pending.oldest();
-                self.settle(oldest, Outcome::Unknown);
+            // Apply handles an edge's commands without gaps. A skipped command was therefore covered by a snapshot, and this node
+            // cannot know its outcome.
+            while self.connections.pending.oldest_sequence() < sequence {
+                let oldest = self.connections.pending.oldest_sequence();
+                self.complete_write(oldest, Outcome::Unknown);
             }
-            self.settle(sequence, Outcome::Done { at: outcomes.index, reply });
+            self.complete_write(sequence, Outcome::Done { index: outcomes.index, reply });
         }
         true
     }
 
-    fn settle(&mut self, sequence: u64, outcome: Outcome<'_>) {
+    fn complete_write(&mut self, sequence: u64, outcome: Outcome<'_>) {
         match outcome {
             Outcome::Done { .. } => self.connections.counters.writes.add(1),
             Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
         }
-        let (conn, token, since) = self.connections.pending.settle(sequence);
-        self.took(conn, WRITE, since);
+        let (conn, token, started_at) = self.connections.pending.complete_write(sequence);
+        self.record_latency(conn, WRITE, started_at);
         let doors = &mut self.doors;
-        if conn.slot == NOBODY {
-            return doors.on_own_outcome(conn.generation, token, outcome, &mut self.connections);
+        if conn.slot == INTERNAL_SLOT {
+            return doors.on_internal_outcome(conn.generation, token, outcome, &mut self.connections);
         }
-        self.connections.with(conn, |session, cx| doors.on_outcome(session, cx, token, outcome));
+        self.connections.with_session(conn, |session, cx| doors.on_outcome(session, cx, token, outcome));
     }
 
-    fn pass_answers(&mut self, answers: &Answers, at: &mut usize) -> bool {
-        while let Some(&(tag, end)) = answers.items.get(*at) {
+    fn deliver_responses(&mut self, responses: &ReadResponses, index: &mut usize) -> bool {
+        while let Some(&(tag, end)) = responses.items.get(*index) {
             if self.connections.is_budget_spent() {
                 return false;
             }
-            let bytes = &answers.bytes[begin(&answers.items, *at)..end as usize];
-            *at += 1;
-            let keys = answers.pictures.iter().find(|(of, _)| *of == tag);
-            let tree = answers.trees.iter().find(|(of, _)| *of == tag);
-            self.answer(
+            let bytes = &responses.bytes[start_offset(&responses.items, *index)..end as usize];
+            *index += 1;
+            let kv_view = responses.kv_views.iter().find(|(view_tag, _)| *view_tag == tag);
+            let tree_view = responses.tree_views.iter().find(|(view_tag, _)| *view_tag == tag);
+            self.complete_read(
                 tag,
-                match (keys, tree, &answers.catalog) {
-                    (Some((_, picture)), ..) => Answer::Picture(picture),
-                    (_, Some((_, picture)), _) => Answer::Tree(picture, bytes),
-                    (.., Some(catalog)) if bytes.is_empty() => Answer::Catalog(catalog),
-                    _ => Answer::Found(bytes),
+                match (kv_view, tree_view, &responses.catalog) {
+                    (Some((_, view)), ..) => ReadResult::KvView(view),
+                    (_, Some((_, view)), _) => ReadResult::TreeView(view, bytes),
+                    (.., Some(catalog)) if bytes.is_empty() => ReadResult::CatalogView(catalog),
+                    _ => ReadResult::Reply(bytes),
                 },
             );
         }
         true
     }
 
-    fn answer(&mut self, tag: u64, answer: Answer<'_>) {
-        let before = self.connections.pending.bytes();
-        let Some(Who { conn, token, since, level }) = self.connections.pending.answered(tag) else { return };
-        let reply_bytes = if let Answer::Found(reply) = answer { reply.len() } else { 0 };
-        self.connections.end_read(conn, tag, before - self.connections.pending.bytes(), reply_bytes);
-        if matches!(answer, Answer::Unconfirmed) {
+    fn complete_read(&mut self, tag: u64, response: ReadResult<'_>) {
+        let bytes_before = self.connections.pending.bytes();
+        let Some(Requester { conn, token, started_at, consistency }) =
+            self.connections.pending.complete_read(tag)
+        else {
+            return;
+        };
+        let reply_bytes = if let ReadResult::Reply(reply) = response { reply.len() } else { 0 };
+        self.connections.end_read(conn, tag, bytes_before - self.connections.pending.bytes(), reply_bytes);
+        if matches!(response, ReadResult::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }
-        let op = if level == Level::Local { READ_LOCAL } else { READ };
-        self.took(conn, op, since);
+        let op = if consistency == Consistency::Local { READ_LOCAL } else { READ };
+        self.record_latency(conn, op, started_at);
         self.connections.counters.reads.add(1);
         let doors = &mut self.doors;
-        if conn.slot == NOBODY {
-            return doors.on_own_answer(conn.generation, token, answer, &mut self.connections);
+        if conn.slot == INTERNAL_SLOT {
+            return doors.on_internal_read(conn.generation, token, response, &mut self.connections);
         }
-        self.connections.with(conn, |session, cx| doors.on_answer(session, cx, token, answer));
+        self.connections.with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
     }
 
-    /// Local reads go first, so that apply gets them before any write that was issued later. Touches go before linearizable
-    /// reads: if a client touches a lease and then reads it, the read must not overtake the touch.
-    fn send_parcels(&mut self) {
+    /// The order of sends matters. Local reads go first, so that apply receives them before any later write. Keep-alives go
+    /// before linearizable reads, so that a client that renews a lease and then reads it sees the renewal.
+    fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
-        self.held_back = true;
-        if !pending.local.items.is_empty() {
-            if self.lanes.to_apply.room() == 0 {
+        self.is_backpressured = true;
+        if !pending.local_reads.items.is_empty() {
+            if self.channels.to_apply.free_slots() == 0 {
                 return;
             }
-            self.lanes.to_apply.send(take_reads(&mut pending.local, self.lane));
+            self.channels.to_apply.send(take_reads(&mut pending.local_reads, self.edge_id));
         }
-        if pending.count > 0 {
-            if self.lanes.to_order.room() == 0 {
+        if pending.command_count > 0 {
+            if self.channels.to_order.free_slots() == 0 {
                 return;
             }
             let spare = Vec::with_capacity(pending.commands.len());
             let (first, count, commands) = pending.take_commands(spare);
-            self.lanes.to_order.send(EdgeIn::Intake(Intake {
+            self.channels.to_order.send(EdgeIn::Proposals(Proposals {
                 origin: pending.origin(),
-                first,
+                first_sequence: first,
                 count,
                 commands,
             }));
         }
-        if !pending.touches.is_empty() {
-            if self.lanes.to_order.room() == 0 {
+        if !pending.keep_alives.is_empty() {
+            if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            self.lanes.to_order.send(EdgeIn::Touches(std::mem::take(&mut pending.touches)));
+            self.channels.to_order.send(EdgeIn::KeepAlives(std::mem::take(&mut pending.keep_alives)));
         }
-        while let Some((tag, change)) = pending.changes.pop() {
-            if self.lanes.to_order.room() == 0 {
-                return pending.changes.push((tag, change));
+        while let Some((tag, change)) = pending.member_changes.pop() {
+            if self.channels.to_order.free_slots() == 0 {
+                return pending.member_changes.push((tag, change));
             }
-            self.lanes.to_order.send(EdgeIn::Change { tag, change });
+            self.channels.to_order.send(EdgeIn::MemberChange { tag, change });
         }
-        if !pending.linear.items.is_empty() {
-            if self.lanes.to_order.room() == 0 {
+        if !pending.linearizable_reads.items.is_empty() {
+            if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            self.lanes.to_order.send(EdgeIn::Reads(take_reads(&mut pending.linear, self.lane)));
+            self.channels
+                .to_order
+                .send(EdgeIn::Reads(take_reads(&mut pending.linearizable_reads, self.edge_id)));
         }
-        self.held_back = false;
+        self.is_backpressured = false;
     }
 }
 
 /// Returns an item's start offset. Items store only their end offsets.
-fn begin<T>(items: &[(T, u32)], at: usize) -> usize {
-    at.checked_sub(1).map_or(0, |before| items[before].1 as usize)
+fn start_offset<T>(items: &[(T, u32)], index: usize) -> usize {
+    index.checked_sub(1).map_or(0, |previous| items[previous].1 as usize)
 }
 
-/// Takes the turn's queries. Reserves as much room for those of the next turn.
-fn take_reads(queries: &mut quorate_doors::Queries, lane: u8) -> Reads {
+/// Takes this turn's queries, and preallocates the same capacity for the next turn.
+fn take_reads(queries: &mut quorate_doors::QueryBatch, edge_id: u8) -> Reads {
     let items = Vec::with_capacity(queries.items.len());
     let bytes = Vec::with_capacity(queries.bytes.len());
     Reads {
-        lane,
+        edge_id,
         items: std::mem::replace(&mut queries.items, items),
         queries: std::mem::replace(&mut queries.bytes, bytes),
     }

@@ -1,6 +1,6 @@
 //! Decides which stages share a thread, and which core each thread is pinned to. A pure function of the number of cores.
 
-/// A stage, as the layout places it. `Store` writes through the ring of its loop.
+/// A pipeline stage to be assigned to a thread. `Store` writes through the I/O ring of its event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Edge,
@@ -10,22 +10,22 @@ pub enum Stage {
     Apply,
 }
 
-/// One thread, its stages in the order in which they turn.
+/// One event loop thread, with its stages in execution order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loop {
+pub struct LoopSpec {
     pub name: String,
     pub stages: Vec<Stage>,
-    /// The core that it is pinned to; `None`: the kernel chooses one.
+    /// The core to pin the thread to, or `None` to let the kernel choose.
     pub core: Option<usize>,
 }
 
-impl Loop {
+impl LoopSpec {
     pub fn runs(&self, stage: Stage) -> bool {
         self.stages.contains(&stage)
     }
 }
 
-/// One end of a lane: a stage, or one of several edges.
+/// One end of a channel, which is either a core stage or one of the edges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     Stage(Stage),
@@ -34,123 +34,135 @@ pub enum Endpoint {
 
 impl Endpoint {
     /// The position in `loops` of the loop that runs this stage.
-    pub fn loop_in(self, loops: &[Loop]) -> usize {
-        let (stage, nth) = match self {
+    pub fn loop_index(self, loops: &[LoopSpec]) -> usize {
+        let (stage, ordinal) = match self {
             Endpoint::Stage(stage) => (stage, 0),
-            Endpoint::Edge(nth) => (Stage::Edge, nth),
+            Endpoint::Edge(ordinal) => (Stage::Edge, ordinal),
         };
-        (0..loops.len()).filter(|&at| loops[at].runs(stage)).nth(nth).expect("the layout places every stage")
+        (0..loops.len())
+            .filter(|&index| loops[index].runs(stage))
+            .nth(ordinal)
+            .expect("the layout places every stage")
     }
 }
 
 /// Whether loops are pinned to cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Pin {
-    /// If there is a core for each loop.
+pub enum PinPolicy {
+    /// Pin only if there is a core for each loop.
     #[default]
     Auto,
     Yes,
     No,
 }
 
-/// The maximum number of edges. An origin holds the lane's number in one byte, and half of its values are for other uses.
+/// The maximum number of edges. An `Origin` stores the edge id in one byte, half of whose values are reserved.
 pub const EDGES_MAX: usize = 64;
 
-/// From this number of cores on, `order` has a thread of its own.
-const MANY: usize = 8;
-/// From this number of cores on, three are left to the kernel.
-const LARGE: usize = 16;
+/// With at least this many cores, `order` gets its own thread.
+const ORDER_THREAD_CORES_MIN: usize = 8;
+/// With at least this many cores, three are left to the kernel.
+const KERNEL_RESERVE_CORES_MIN: usize = 16;
 
-/// Returns the loops for a node that may use `cores` cores, on a machine that has `online`.
+/// Returns the loops for a node that may use `cores` cores, on a machine that has `online_cores`.
 ///
-/// With one core, or several nodes on one host, everything runs in one loop, without hand-overs between threads. From two cores
-/// on, the clients' sockets have loops of their own, whose number grows with the cores: parsing and system calls are most of the
-/// work, while ordering needs a single thread.
-pub fn layout(cores: usize, online: usize, pin: Pin) -> Vec<Loop> {
+/// With one core, or several nodes on one host, everything runs in one loop without cross-thread hand-offs. With two or more
+/// cores, the edges get their own loops. Their number grows with the cores, because parsing and system calls are most of the
+/// work, while ordering needs only one thread.
+pub fn layout(cores: usize, online_cores: usize, pin: PinPolicy) -> Vec<LoopSpec> {
     use Stage::*;
-    let mut shape: Vec<(String, Vec<Stage>)> = Vec::new();
+    let mut threads: Vec<(String, Vec<Stage>)> = Vec::new();
     let edges = match cores {
         0 | 1 => 0,
         2 => 1,
-        3..MANY => cores - 2,
-        MANY..LARGE => cores - 3,
+        3..ORDER_THREAD_CORES_MIN => cores - 2,
+        ORDER_THREAD_CORES_MIN..KERNEL_RESERVE_CORES_MIN => cores - 3,
         _ => (cores - 6).min(EDGES_MAX),
     };
-    shape.extend((0..edges).map(|n| (format!("edge-{n}"), vec![Edge])));
+    threads.extend((0..edges).map(|n| (format!("edge-{n}"), vec![Edge])));
     match cores {
-        0 | 1 => shape.push(("node".into(), vec![Edge, Order, Store, Peer, Apply])),
-        2 => shape.push(("core".into(), vec![Order, Store, Peer, Apply])),
-        3..MANY => {
-            shape.push(("order".into(), vec![Order, Store, Peer]));
-            shape.push(("apply".into(), vec![Apply]));
+        0 | 1 => threads.push(("node".into(), vec![Edge, Order, Store, Peer, Apply])),
+        2 => threads.push(("core".into(), vec![Order, Store, Peer, Apply])),
+        3..ORDER_THREAD_CORES_MIN => {
+            threads.push(("order".into(), vec![Order, Store, Peer]));
+            threads.push(("apply".into(), vec![Apply]));
         }
         _ => {
-            shape.push(("order".into(), vec![Order]));
-            shape.push(("store".into(), vec![Store, Peer]));
-            shape.push(("apply".into(), vec![Apply]));
+            threads.push(("order".into(), vec![Order]));
+            threads.push(("store".into(), vec![Store, Peer]));
+            threads.push(("apply".into(), vec![Apply]));
         }
     }
     let pinned = match pin {
-        Pin::Yes => true,
-        Pin::No => false,
+        PinPolicy::Yes => true,
+        PinPolicy::No => false,
         // A single loop is not pinned: the kernel moves it to an idle core, which is better than a fixed choice.
-        Pin::Auto => shape.len() > 1 && shape.len() <= online,
+        PinPolicy::Auto => threads.len() > 1 && threads.len() <= online_cores,
     };
-    let core = |n: usize| pinned.then_some(n % online.max(1));
-    (0..).zip(shape).map(|(n, (name, stages))| Loop { name, stages, core: core(n) }).collect()
+    let core = |n: usize| pinned.then_some(n % online_cores.max(1));
+    (0..).zip(threads).map(|(n, (name, stages))| LoopSpec { name, stages, core: core(n) }).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shown(loops: &[Loop]) -> String {
-        let one = |l: &Loop| {
-            let stages: Vec<_> = l.stages.iter().map(|p| format!("{p:?}").to_lowercase()).collect();
-            stages.join(" ") + &l.core.map_or(String::new(), |core| format!("@{core}"))
+    fn format_layout(loops: &[LoopSpec]) -> String {
+        let format_loop = |spec: &LoopSpec| {
+            let stages: Vec<_> =
+                spec.stages.iter().map(|stage| format!("{stage:?}").to_lowercase()).collect();
+            stages.join(" ") + &spec.core.map_or(String::new(), |core| format!("@{core}"))
         };
-        loops.iter().map(one).collect::<Vec<_>>().join(" | ")
+        loops.iter().map(format_loop).collect::<Vec<_>>().join(" | ")
     }
 
     #[test]
     fn layouts_match_the_expected_table() {
-        for (cores, online, pin, wanted) in [
-            (1, 2, Pin::Auto, "edge order store peer apply"),
-            (1, 2, Pin::Yes, "edge order store peer apply@0"),
-            (2, 2, Pin::Auto, "edge@0 | order store peer apply@1"),
-            (2, 2, Pin::No, "edge | order store peer apply"),
-            (2, 1, Pin::Auto, "edge | order store peer apply"),
-            (3, 4, Pin::Auto, "edge@0 | order store peer@1 | apply@2"),
-            (4, 4, Pin::Auto, "edge@0 | edge@1 | order store peer@2 | apply@3"),
-            (4, 2, Pin::Yes, "edge@0 | edge@1 | order store peer@0 | apply@1"),
+        for (cores, online_cores, pin, expected) in [
+            (1, 2, PinPolicy::Auto, "edge order store peer apply"),
+            (1, 2, PinPolicy::Yes, "edge order store peer apply@0"),
+            (2, 2, PinPolicy::Auto, "edge@0 | order store peer apply@1"),
+            (2, 2, PinPolicy::No, "edge | order store peer apply"),
+            (2, 1, PinPolicy::Auto, "edge | order store peer apply"),
+            (3, 4, PinPolicy::Auto, "edge@0 | order store peer@1 | apply@2"),
+            (4, 4, PinPolicy::Auto, "edge@0 | edge@1 | order store peer@2 | apply@3"),
+            (4, 2, PinPolicy::Yes, "edge@0 | edge@1 | order store peer@0 | apply@1"),
             (
                 8,
                 8,
-                Pin::Auto,
+                PinPolicy::Auto,
                 "edge@0 | edge@1 | edge@2 | edge@3 | edge@4 | order@5 | store peer@6 | apply@7",
             ),
             (
                 16,
                 16,
-                Pin::Auto,
+                PinPolicy::Auto,
                 "edge@0 | edge@1 | edge@2 | edge@3 | edge@4 | edge@5 | edge@6 | edge@7 | edge@8 | edge@9 | order@10 | \
                  store peer@11 | apply@12",
             ),
         ] {
-            assert_eq!(shown(&layout(cores, online, pin)), wanted, "{cores} of {online}, {pin:?}");
+            assert_eq!(
+                format_layout(&layout(cores, online_cores, pin)),
+                expected,
+                "{cores} of {online_cores}, {pin:?}"
+            );
         }
     }
 
     #[test]
     fn every_stage_is_placed_on_any_machine() {
         for cores in 0..200 {
-            let loops = layout(cores, cores, Pin::Auto);
+            let loops = layout(cores, cores, PinPolicy::Auto);
             assert!(loops.len() <= cores.max(1));
             for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
-                assert_eq!(loops.iter().flat_map(|l| &l.stages).filter(|p| **p == stage).count(), 1);
+                assert_eq!(
+                    loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == stage).count(),
+                    1
+                );
             }
-            let edges = loops.iter().flat_map(|l| &l.stages).filter(|p| **p == Stage::Edge).count();
+            let edges =
+                loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == Stage::Edge).count();
             assert!((1..=EDGES_MAX).contains(&edges));
         }
     }

@@ -1,28 +1,28 @@
-//! Creates the stages of a node from its data directory, and connects them with lanes.
+//! Creates the stages of a node from its data directory, and connects them with channels.
 
 use std::sync::Arc;
 
-use quorate_base::ports::Media;
+use quorate_base::ports::BlockingDisk;
 use quorate_base::{Index, MemberId, Nanos};
-use quorate_journal::{OpenError, Opened, flag};
-use quorate_realms::machine::{Machine, NEWEST};
-use quorate_replica::{Found, Options, Replica, Standing, Timing};
+use quorate_journal::{OpenError, OpenedJournal, flag};
+use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
+use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
 
-use crate::account::{self, Account};
-use crate::apply::{Apply, ApplyLanes};
-use crate::checkpoints::{CheckpointLimits, Setup};
+use crate::account::{self, MemoryAccount};
+use crate::apply::{Apply, ApplyChannels};
+use crate::channel::{ChannelWaker, DepthFn, Rx, Tx, channel, channel_with_waker, limit_bytes, noop_waker};
+use crate::checkpoints::{CheckpointConfig, CheckpointLimits};
 use crate::edge::{self, Edge};
-use crate::lane::{Bell, Depth, Rx, Tx, lane, lane_with_bell, limit_bytes, silent};
 use crate::layout::{Endpoint, Stage};
-use crate::order::{EdgeLanes, Order, OrderLanes, OrderLimits};
-use crate::parcel::{Answer, Ask, EdgeOut};
-use crate::peer::{DirKey, Peers, Roll};
+use crate::message::{AdminRequest, AdminResponse, EdgeOut};
+use crate::order::{EdgeChannelPair, Order, OrderChannels, OrderLimits};
+use crate::peer::{DirKey, MemberList, Peers};
 use crate::snapshot_files::{self, SnapshotFiles};
 use crate::stages::{LastTurns, Stages};
 use crate::store::{Scrubber, Store};
 
 /// All stages of a node except the edges.
-pub struct Core {
+pub struct CoreStages {
     pub peers: Peers,
     pub order: Order,
     pub store: Store,
@@ -30,7 +30,7 @@ pub struct Core {
     pub last_turns: LastTurns,
 }
 
-/// Sizes and times of a node; the defaults are those of a server.
+/// A node's size limits and timing parameters. The defaults are the production values.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     pub timing: Timing,
@@ -39,24 +39,24 @@ pub struct Tuning {
     /// Limits for the batches in flight to one follower.
     pub window_bytes: usize,
     pub window_count: usize,
-    pub owed_bytes: usize,
+    pub pending_bytes: usize,
     /// Batches kept in memory for followers that lag.
     pub cache_bytes: usize,
-    /// The limit of the account of memory that clients make the node hold.
+    /// The maximum memory that the node holds on behalf of clients.
     pub client_bytes: usize,
-    /// Whether the leader compacts the kv realm on its own; the number is the most history, in bytes, that it keeps.
-    pub kv_compacts: Option<u64>,
-    /// Records that `apply` visits for reads in one turn, at most.
-    pub read_visits: usize,
+    /// If set, the leader compacts the kv realm automatically and keeps at most this many bytes of history.
+    pub kv_auto_compaction: Option<u64>,
+    /// The maximum number of records that `apply` visits for reads per turn.
+    pub read_records_per_turn: usize,
     /// How often the leader looks for containers and TTL nodes of the tree realm that are due for removal.
-    pub reap_every: Nanos,
+    pub reap_interval: Nanos,
     /// The number of batches between two comparisons of the replicas' digests.
-    pub digest_every: u64,
+    pub digest_interval: u64,
     pub seed: u64,
-    /// The newest feature level that this build supports; simulations also set others.
-    pub newest: u16,
+    /// The newest feature level that this build supports. The simulator overrides it.
+    pub max_level: u16,
     /// The node announces at most this level, so no leader raises the cluster above it.
-    pub hold: Option<u16>,
+    pub level_cap: Option<u16>,
 }
 
 impl Default for Tuning {
@@ -67,178 +67,188 @@ impl Default for Tuning {
             checkpoints: CheckpointLimits::default(),
             window_bytes: 8 << 20,
             window_count: 64,
-            owed_bytes: 64 << 20,
+            pending_bytes: 64 << 20,
             cache_bytes: 16 << 20,
             client_bytes: account::DEFAULT_LIMIT,
-            kv_compacts: Some(u64::MAX),
-            read_visits: crate::apply::reads::VISITS,
-            reap_every: Nanos::from_millis(60_000),
-            digest_every: 1024,
+            kv_auto_compaction: Some(u64::MAX),
+            read_records_per_turn: crate::apply::reads::READ_RECORDS_PER_TURN,
+            reap_interval: Nanos::from_millis(60_000),
+            digest_interval: 1024,
             seed: 0,
-            newest: NEWEST,
-            hold: None,
+            max_level: ADVERTISED_LEVEL,
+            level_cap: None,
         }
     }
 }
 
-// Capacities of the lanes, in parcels. A parcel is one turn's work: a stage can be this many turns ahead of the next one.
-const STORE_LANE: usize = 4096;
-const APPLY_LANE: usize = 256;
-const APPLY_NEWS: usize = 1024;
-const PEER_LANE: usize = 256;
-const PEER_NEWS: usize = 1024;
-const EDGE_LANE: usize = 64;
-const EDGE_NEWS: usize = 1024;
-const ADMIN_LANE: usize = 16;
+// Channel capacities, in messages. A message holds one turn's output, so a stage can run this many turns ahead of the next stage.
+const STORE_CHANNEL_CAPACITY: usize = 4096;
+const TO_APPLY_CAPACITY: usize = 256;
+const FROM_APPLY_CAPACITY: usize = 1024;
+const TO_PEER_CAPACITY: usize = 256;
+const FROM_PEER_CAPACITY: usize = 1024;
+const FROM_EDGE_CAPACITY: usize = 64;
+const TO_EDGE_CAPACITY: usize = 1024;
+const ADMIN_CHANNEL_CAPACITY: usize = 16;
 
-/// The admin door's ends of its lanes to and from order.
-pub struct AdminEnd {
-    pub asks: Tx<(u64, Ask)>,
-    pub answers: Rx<(u64, Answer)>,
-    /// Each lane's name, made of its sender and its receiver, and how full it is.
-    pub lanes: Vec<(String, Depth)>,
+/// The admin port's ends of the channels to and from order.
+pub struct AdminChannels {
+    pub requests: Tx<(u64, AdminRequest)>,
+    pub responses: Rx<(u64, AdminResponse)>,
+    /// The name ("sender_receiver") and the depth of each channel between stages.
+    pub depths: Vec<(String, DepthFn)>,
 }
 
-impl Core {
-    /// Creates and connects the stages of a node whose data directory is open. Returns the far ends of the lanes for `edges`
-    /// edges.
+impl CoreStages {
+    /// Creates and connects the stages of a node whose data directory is open. Also returns the channel ends for `edge_count`
+    /// edges and for the admin port.
     pub fn new(
         now: Nanos,
-        opened: Opened,
-        media: &mut impl Media,
+        opened: OpenedJournal,
+        disk: &mut impl BlockingDisk,
         tuning: &Tuning,
-        edges: usize,
-    ) -> Result<(Core, Vec<edge::Lanes>, AdminEnd), OpenError> {
-        Core::across(now, opened, media, tuning, edges, |_, _| silent())
+        edge_count: usize,
+    ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
+        CoreStages::with_wakers(now, opened, disk, tuning, edge_count, |_, _| noop_waker())
     }
 
-    /// Like `new`, for stages on several threads: `bell(from, to)` wakes the loop of `to`, and does nothing if `from` runs in the
-    /// same loop. Edges are numbered from 0.
-    pub fn across(
+    /// Like `new`, for stages on several threads. `waker(from, to)` returns a waker for the loop of `to`, which is a no-op if
+    /// `from` runs in the same loop. Edges are numbered from 0.
+    pub fn with_wakers(
         now: Nanos,
-        opened: Opened,
-        media: &mut impl Media,
+        opened: OpenedJournal,
+        disk: &mut impl BlockingDisk,
         tuning: &Tuning,
-        edges: usize,
-        bell: impl Fn(Endpoint, Endpoint) -> Arc<dyn Bell>,
-    ) -> Result<(Core, Vec<edge::Lanes>, AdminEnd), OpenError> {
-        let Opened { cluster, node, marks, log, report, .. } = opened;
-        let (boot, incarnation, commit) = (marks.boot, marks.incarnation, marks.commit);
-        let newest = tuning.newest.min(tuning.hold.unwrap_or(u16::MAX));
-        let standing = Standing { boot, promised: marks.promised, last: log.last(), newest };
-        let base = marks.base;
+        edge_count: usize,
+        waker: impl Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>,
+    ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
+        let OpenedJournal { cluster, node, hard_state, log, report, .. } = opened;
+        let (boot, incarnation, commit) = (hard_state.boot, hard_state.incarnation, hard_state.commit);
+        let max_level = tuning.max_level.min(tuning.level_cap.unwrap_or(u16::MAX));
+        let peer_state =
+            PeerState { boot, promised: hard_state.promised, last_index: log.last_index(), max_level };
+        let base = hard_state.base;
         let slots = || log.slots().filter(|slot| slot.index > base.index);
-        let heads = slots().map(|slot| (slot.head, slot.state)).collect();
+        let headers = slots().map(|slot| (slot.header, slot.state)).collect();
         let mut configs = Vec::new();
         for slot in slots().filter(|slot| slot.is_present()) {
-            if slot.head.is_some_and(|head| head.flags & flag::CONFIG != 0) {
-                configs.extend(log.read(media, slot.index, 1)?);
+            if slot.header.is_some_and(|header| header.flags & flag::CONFIG != 0) {
+                configs.extend(log.read(disk, slot.index, 1)?);
             }
         }
-        let SnapshotFiles { fit, rest, files, pages } = snapshot_files::look(media, cluster, &log)?;
-        let stateless = base.index.0 > 0 && fit.is_empty();
-        let others = fit.iter().map(|(base, ..)| base.index).chain(rest);
-        let debris = others.filter(|&index| index != base.index).collect();
+        let SnapshotFiles { usable, unusable, files, pages } = snapshot_files::scan(disk, cluster, &log)?;
+        let stateless = base.index.0 > 0 && usable.is_empty();
+        let snapshot_indexes = usable.iter().map(|(base, ..)| base.index).chain(unusable);
+        let stale_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();
 
-        let at = Endpoint::Stage;
+        let stage = Endpoint::Stage;
         let (order_to_store, store_from_order) =
-            lane_with_bell(STORE_LANE, bell(at(Stage::Order), at(Stage::Store)));
+            channel_with_waker(STORE_CHANNEL_CAPACITY, waker(stage(Stage::Order), stage(Stage::Store)));
         let (store_to_order, order_from_store) =
-            lane_with_bell(STORE_LANE, bell(at(Stage::Store), at(Stage::Order)));
+            channel_with_waker(STORE_CHANNEL_CAPACITY, waker(stage(Stage::Store), stage(Stage::Order)));
         let (order_to_apply, apply_from_order) =
-            lane_with_bell(APPLY_LANE, bell(at(Stage::Order), at(Stage::Apply)));
+            channel_with_waker(TO_APPLY_CAPACITY, waker(stage(Stage::Order), stage(Stage::Apply)));
         let (apply_to_order, order_from_apply) =
-            lane_with_bell(APPLY_NEWS, bell(at(Stage::Apply), at(Stage::Order)));
+            channel_with_waker(FROM_APPLY_CAPACITY, waker(stage(Stage::Apply), stage(Stage::Order)));
         let (order_to_peer, peer_from_order) =
-            lane_with_bell(PEER_LANE, bell(at(Stage::Order), at(Stage::Peer)));
+            channel_with_waker(TO_PEER_CAPACITY, waker(stage(Stage::Order), stage(Stage::Peer)));
         let (peer_to_order, order_from_peer) =
-            lane_with_bell(PEER_NEWS, bell(at(Stage::Peer), at(Stage::Order)));
-        let mut lanes = vec![
-            ("order_store".to_owned(), order_to_store.depth()),
-            ("store_order".to_owned(), store_to_order.depth()),
-            ("order_apply".to_owned(), order_to_apply.depth()),
-            ("apply_order".to_owned(), apply_to_order.depth()),
-            ("order_peer".to_owned(), order_to_peer.depth()),
-            ("peer_order".to_owned(), peer_to_order.depth()),
+            channel_with_waker(FROM_PEER_CAPACITY, waker(stage(Stage::Peer), stage(Stage::Order)));
+        let mut channels = vec![
+            ("order_store".to_owned(), order_to_store.depth_fn()),
+            ("store_order".to_owned(), store_to_order.depth_fn()),
+            ("order_apply".to_owned(), order_to_apply.depth_fn()),
+            ("apply_order".to_owned(), apply_to_order.depth_fn()),
+            ("order_peer".to_owned(), order_to_peer.depth_fn()),
+            ("peer_order".to_owned(), peer_to_order.depth_fn()),
         ];
-        let (asks, order_asks) = lane(ADMIN_LANE);
-        let (order_answers, answers) = lane(ADMIN_LANE);
-        let (mut order_edges, mut apply_edges, mut ends) = (Vec::new(), Vec::new(), Vec::new());
-        for n in 0..edges {
+        let (requests, order_requests) = channel(ADMIN_CHANNEL_CAPACITY);
+        let (order_responses, responses) = channel(ADMIN_CHANNEL_CAPACITY);
+        let (mut order_edges, mut apply_edges, mut edge_channels) = (Vec::new(), Vec::new(), Vec::new());
+        for n in 0..edge_count {
             let edge = Endpoint::Edge(n);
-            let (to_order, rx) = lane_with_bell(EDGE_LANE, bell(edge, at(Stage::Order)));
-            let (tx, from_order) = lane_with_bell(EDGE_NEWS, bell(at(Stage::Order), edge));
-            order_edges.push(EdgeLanes { rx, tx });
-            let (to_apply, reads) = lane_with_bell(EDGE_LANE, bell(edge, at(Stage::Apply)));
-            let replies = lane_with_bell(EDGE_NEWS, bell(at(Stage::Apply), edge));
-            let most = Account::queue_bytes(tuning.client_bytes, edges);
-            let (outcomes, from_apply) = limit_bytes(replies, most, EdgeOut::bytes);
-            lanes.extend([
-                (format!("edge{n}_order"), to_order.depth()),
-                (format!("order_edge{n}"), order_edges[n].tx.depth()),
-                (format!("edge{n}_apply"), to_apply.depth()),
-                (format!("apply_edge{n}"), outcomes.depth()),
+            let (to_order, rx) = channel_with_waker(FROM_EDGE_CAPACITY, waker(edge, stage(Stage::Order)));
+            let (tx, from_order) = channel_with_waker(TO_EDGE_CAPACITY, waker(stage(Stage::Order), edge));
+            order_edges.push(EdgeChannelPair { rx, tx });
+            let (to_apply, reads) = channel_with_waker(FROM_EDGE_CAPACITY, waker(edge, stage(Stage::Apply)));
+            let replies = channel_with_waker(TO_EDGE_CAPACITY, waker(stage(Stage::Apply), edge));
+            let max_bytes = MemoryAccount::queue_bytes(tuning.client_bytes, edge_count);
+            let (outcomes, from_apply) = limit_bytes(replies, max_bytes, EdgeOut::heap_bytes);
+            channels.extend([
+                (format!("edge{n}_order"), to_order.depth_fn()),
+                (format!("order_edge{n}"), order_edges[n].tx.depth_fn()),
+                (format!("edge{n}_apply"), to_apply.depth_fn()),
+                (format!("apply_edge{n}"), outcomes.depth_fn()),
             ]);
             apply_edges.push((outcomes, reads));
-            ends.push(edge::Lanes { to_order, to_apply, from_order, from_apply });
+            edge_channels.push(edge::EdgeChannels { to_order, to_apply, from_order, from_apply });
         }
 
         let options = Options {
-            me: node,
+            node_id: node,
             cluster,
             timing: tuning.timing,
             window_bytes: tuning.window_bytes,
             window_count: tuning.window_count,
-            owed_bytes: tuning.owed_bytes,
+            unwritten_bytes_max: tuning.pending_bytes,
             cache_bytes: tuning.cache_bytes,
             seed: tuning.seed,
-            newest,
+            max_level,
         };
-        let mut replica = Replica::new(options, Found { marks, heads, configs, debris, stateless }, now);
-        replica.counts.bad_supers = report.bad_supers;
-        let operator = AdminEnd { asks, answers, lanes };
-        let lanes = OrderLanes {
+        let mut replica = Replica::new(
+            options,
+            RecoveredState { hard_state, headers, configs, leftover_snapshots: stale_snapshots, stateless },
+            now,
+        );
+        replica.stats.bad_superblocks = report.bad_superblocks;
+        let admin = AdminChannels { requests, responses, depths: channels };
+        let channels = OrderChannels {
             edges: order_edges,
             store: (order_to_store, order_from_store),
             apply: (order_to_apply, order_from_apply),
             peer: (order_to_peer, order_from_peer),
-            answers: order_answers,
-            asks: order_asks,
+            admin_responses: order_responses,
+            admin_requests: order_requests,
         };
-        let order = Order::new(replica, tuning.order, lanes, fit);
-        let lanes = ApplyLanes { order: (apply_to_order, apply_from_order), edges: apply_edges };
+        let order = Order::new(replica, tuning.order, channels, usable);
+        let channels = ApplyChannels { order: (apply_to_order, apply_from_order), edges: apply_edges };
         let mut machine = Machine::new();
-        machine.set_newest(tuning.newest);
-        machine.kv_mut().compact_by_itself(tuning.kv_compacts);
-        machine.reap_every(tuning.reap_every);
-        let mut apply = Apply::new(machine, node, boot, base, tuning.digest_every, lanes);
-        apply.set_checkpoints(Setup {
+        machine.set_max_level(tuning.max_level);
+        machine.kv_mut().set_auto_compact_limit(tuning.kv_auto_compaction);
+        machine.set_reap_interval(tuning.reap_interval);
+        let mut apply = Apply::new(machine, node, boot, base, tuning.digest_interval, channels);
+        apply.set_checkpoints(CheckpointConfig {
             limits: tuning.checkpoints,
-            strip_bytes: log.params().strip_bytes(),
+            extent_bytes: log.params().extent_bytes(),
             volume: order.volume(),
-            reader: media.page_reader(),
+            reader: disk.page_reader(),
         });
-        apply.open_at(if commit.0 > 0 { commit } else { Index(u64::MAX) });
-        apply.set_read_visits(tuning.read_visits);
-        apply.expect(standing.last, tuning.order.snapshot_bytes);
-        let me = MemberId { id: node, incarnation };
-        let mut peers = Peers::new(me, cluster, standing, peer_from_order, peer_to_order);
+        // Without a recovered commit index, local reads wait until order learns one from a leader.
+        apply.set_min_read_index(if commit.0 > 0 { commit } else { Index(u64::MAX) });
+        apply.set_read_budget(tuning.read_records_per_turn);
+        apply.set_replay_target(peer_state.last_index, tuning.order.snapshot_bytes);
+        let member_id = MemberId { id: node, incarnation };
+        let mut peers = Peers::new(member_id, cluster, peer_state, peer_from_order, peer_to_order);
         // Other nodes may connect before order's first turn.
-        peers.know(Roll::of(order.replica()), order.replica().keys());
+        peers.set_members(MemberList::from_replica(order.replica()), order.replica().keys());
         let scrubber = Scrubber::new(tuning.checkpoints.scrub_period, tuning.seed, order.volume());
         let store = Store::new(log, files, store_from_order, store_to_order).with_pages(pages, scrubber);
-        Ok((Core { peers, order, store, apply, last_turns: LastTurns::default() }, ends, operator))
+        Ok((
+            CoreStages { peers, order, store, apply, last_turns: LastTurns::default() },
+            edge_channels,
+            admin,
+        ))
     }
 
     /// Sets the key with which this node proves its identity to the others. `salt` is random and new in each boot.
-    pub fn sign_with(&mut self, key: Option<Arc<DirKey>>, salt: [u8; 32]) {
-        key.iter().for_each(|key| self.order.note_key(key.fingerprint()));
-        self.peers.sign_with(key, salt);
+    pub fn set_signing_key(&mut self, key: Option<Arc<DirKey>>, salt: [u8; 32]) {
+        key.iter().for_each(|key| self.order.set_key(key.fingerprint()));
+        self.peers.set_signing_key(key, salt);
     }
 
     /// All stages for one shared loop, with its edge if it has one.
     pub fn stages<'a>(&'a mut self, edge: Option<&'a mut Edge>) -> Stages<'a> {
-        let Core { peers, order, store, apply, last_turns } = self;
+        let CoreStages { peers, order, store, apply, last_turns } = self;
         Stages {
             edge,
             order: Some(order),
@@ -250,14 +260,18 @@ impl Core {
     }
 
     /// Describes what the stages are waiting for.
-    pub fn doing(&self) -> String {
-        let (order, apply, peers) = (self.order.pending(), self.apply.pending(), self.peers.pending());
+    pub fn describe_progress(&self) -> String {
+        let (order, apply, peers) = (
+            self.order.has_pending_messages(),
+            self.apply.has_pending_messages(),
+            self.peers.has_pending_messages(),
+        );
         format!(
             "{}; {}; parcels wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
-            self.order.doing(),
-            self.apply.doing(),
-            if self.store.is_idle() { "idle".to_owned() } else { self.store.doing() },
-            self.peers.standing()
+            self.order.describe_progress(),
+            self.apply.describe_progress(),
+            if self.store.is_idle() { "idle".to_owned() } else { self.store.describe_progress() },
+            self.peers.describe_links()
         )
     }
 }

@@ -7,19 +7,19 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
-use quorate_doors::{Seen, Servers};
+use quorate_doors::{NodeState, Servers};
 
 use crate::apply::Apply;
 use crate::edge::Edge;
-use crate::layout::{Endpoint, Loop, Stage};
-use crate::node::Core;
+use crate::layout::{Endpoint, LoopSpec, Stage};
+use crate::node::CoreStages;
 use crate::order::Order;
 use crate::peer::Peers;
-use crate::station::{Ports, Station};
+use crate::stage_group::{Ports, StageGroup};
 use crate::store::Store;
 
-/// The result of each stage's last turn. Until its deadline a stage is skipped, unless it has new input: a turn with
-/// nothing to do costs microseconds of cache misses, and a single write takes four rounds of each node's loop.
+/// The result of each stage's last turn. A stage without new input is skipped until its deadline. An empty turn costs
+/// microseconds in cache misses, and a single write takes four rounds of each node's loop.
 #[derive(Clone, Copy, Debug)]
 pub struct LastTurns {
     edge: Turn,
@@ -32,8 +32,8 @@ pub struct LastTurns {
 impl Default for LastTurns {
     /// Every stage runs in the next round.
     fn default() -> LastTurns {
-        let now = Turn { again: true, deadline: Nanos(0) };
-        LastTurns { edge: now, order: now, store: now, peers: now, apply: now }
+        let immediate = Turn { has_more_work: true, deadline: Nanos(0) };
+        LastTurns { edge: immediate, order: immediate, store: immediate, peers: immediate, apply: immediate }
     }
 }
 
@@ -49,20 +49,20 @@ pub struct Stages<'a> {
 
 impl Stages<'_> {
     /// Keeps only the stages that are in `stages`.
-    pub fn of(mut self, stages: &[Stage]) -> Self {
-        let has = |stage| stages.contains(&stage);
-        self.edge = self.edge.filter(|_| has(Stage::Edge));
-        self.order = self.order.filter(|_| has(Stage::Order));
-        self.store = self.store.filter(|_| has(Stage::Store));
-        self.peers = self.peers.filter(|_| has(Stage::Peer));
-        self.apply = self.apply.filter(|_| has(Stage::Apply));
+    pub fn retain(mut self, stages: &[Stage]) -> Self {
+        let is_included = |stage| stages.contains(&stage);
+        self.edge = self.edge.filter(|_| is_included(Stage::Edge));
+        self.order = self.order.filter(|_| is_included(Stage::Order));
+        self.store = self.store.filter(|_| is_included(Stage::Store));
+        self.peers = self.peers.filter(|_| is_included(Stage::Peer));
+        self.apply = self.apply.filter(|_| is_included(Stage::Apply));
         self
     }
 
-    /// Passes on a network event. Most are for client connections, which the edge recognizes by their slot.
+    /// Dispatches a network event. Most events are for client connections, which the edge recognizes by their slot.
     pub fn on_net<P: Ports>(self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
         let is_client =
-            event.conn().is_some_and(|conn| self.edge.as_ref().is_some_and(|edge| edge.has(conn)));
+            event.conn().is_some_and(|conn| self.edge.as_ref().is_some_and(|edge| edge.has_connection(conn)));
         if let Some(peers) = self.peers.filter(|_| !is_client)
             && peers.on_net(now, &event, ports)
         {
@@ -78,71 +78,70 @@ impl Stages<'_> {
         self.store.expect("only the store's loop receives disk events").on_disk(now, event, ports);
     }
 
-    /// Runs one round of the loop: each stage in the order in which a write passes through them. The server, the simulator and
-    /// `bench core` all use this function.
+    /// Runs one round of the loop, visiting the stages in the order in which a write passes through them. The server, the
+    /// simulator and `bench core` all use this function.
     ///
-    /// Store and edge run at the end, so that the results of this round go out in the same round. They also run first if they
-    /// have input for order: a single operation has to wait for each turn on its way.
-    pub fn round<P: Ports>(mut self, now: Nanos, ports: &mut P) -> Turn {
-        let is_shared = self.order.is_some();
-        let has_edge_news = is_shared && self.edge.as_ref().is_some_and(|edge| edge.has_news());
-        if has_edge_news {
-            self.turn_edge(now, ports);
+    /// Store and edge run last, so that results go out in the same round. They also run first if they have input for order, which
+    /// saves an operation a round of latency.
+    pub fn run_round<P: Ports>(mut self, now: Nanos, ports: &mut P) -> Turn {
+        let has_order_stage = self.order.is_some();
+        let edge_has_work = has_order_stage && self.edge.as_ref().is_some_and(|edge| edge.has_work());
+        if edge_has_work {
+            self.run_edge(now, ports);
         }
-        if is_shared && self.store.as_ref().is_some_and(|store| store.has_news()) {
-            self.turn_store(now, ports);
+        if has_order_stage && self.store.as_ref().is_some_and(|store| store.has_work()) {
+            self.run_store(now, ports);
         }
         if let Some(order) = &mut self.order
-            && (order.has_news() || self.last_turns.order.is_due(now))
+            && (order.has_work() || self.last_turns.order.is_due(now))
         {
             self.last_turns.order = order.turn(now, ports.wall_ms());
         }
-        // Messages that other nodes have to act on are sent before this node's own writes and replies; mere notices of the commit
-        // point are sent after them.
-        let hurry = self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
-        if hurry {
-            self.turn_peers(now, ports);
+        // Send messages that peers must act on before the local writes and replies. Commit notices are less urgent and go last.
+        let sends_first = self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
+        if sends_first {
+            self.run_peers(now, ports);
         }
         if let Some(apply) = &mut self.apply
-            && (apply.has_news() || self.last_turns.apply.is_due(now))
+            && (apply.has_work() || self.last_turns.apply.is_due(now))
         {
-            if self.store.is_some() && apply.has_long_work() {
+            if self.store.is_some() && apply.has_large_batch() {
                 // Start the next batches' writes and messages before this node spends time on applying the last ones.
-                self.turn_store(now, ports);
-                ports.start();
+                self.run_store(now, ports);
+                ports.submit();
             }
             let apply = self.apply.as_mut().expect("checked above");
             self.last_turns.apply = apply.turn(now);
         }
-        self.turn_store(now, ports);
-        if !has_edge_news || self.edge.as_ref().is_some_and(|edge| edge.has_news()) {
-            self.turn_edge(now, ports);
+        self.run_store(now, ports);
+        if !edge_has_work || self.edge.as_ref().is_some_and(|edge| edge.has_work()) {
+            self.run_edge(now, ports);
         }
-        if !hurry {
-            self.turn_peers(now, ports);
+        if !sends_first {
+            self.run_peers(now, ports);
         }
         self.next_turn()
     }
 
-    fn turn_edge<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+    fn run_edge<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
         if let Some(edge) = &mut self.edge
-            && (edge.has_news() || self.last_turns.edge.is_due(now))
+            && (edge.has_work() || self.last_turns.edge.is_due(now))
         {
             self.last_turns.edge = edge.turn(now, ports);
         }
     }
 
-    fn turn_store<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+    fn run_store<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
         if let Some(store) = &mut self.store
-            && (store.has_news() || self.last_turns.store.is_due(now))
+            && (store.has_work() || self.last_turns.store.is_due(now))
         {
             self.last_turns.store = store.turn(now, ports);
         }
     }
 
-    fn turn_peers<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+    fn run_peers<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
         if let Some(peers) = &mut self.peers
-            && (peers.has_news() || self.last_turns.peers.is_due(now))
+            && (peers.has_work() || self.last_turns.peers.is_due(now))
         {
             self.last_turns.peers = peers.turn(now, ports);
         }
@@ -151,31 +150,32 @@ impl Stages<'_> {
     /// Combines the last results of all stages in this loop.
     fn next_turn(&self) -> Turn {
         let LastTurns { edge, order, store, peers, apply } = *self.last_turns;
-        let all = [
+        let turns = [
             self.edge.as_ref().map(|_| edge),
             self.order.as_ref().map(|_| order),
             self.store.as_ref().map(|_| store),
             self.peers.as_ref().map(|_| peers),
             self.apply.as_ref().map(|_| apply),
-            Some(Turn { again: self.has_pending_input(), ..Turn::IDLE }),
+            Some(Turn { has_more_work: self.has_pending_input(), ..Turn::IDLE }),
         ];
-        all.into_iter().flatten().fold(Turn::IDLE, Turn::and)
+        turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
     }
 
-    /// Checked last: a stage that ran early in this round may have received input since.
+    /// Checked at the end of a round, because a stage that ran early may have received input since.
     fn has_pending_input(&self) -> bool {
         let Stages { order, peers, apply, .. } = self;
-        let pending = order.as_ref().is_some_and(|order| order.pending() || order.can_resume_feed())
-            || apply.as_ref().is_some_and(|apply| apply.pending())
-            || peers.as_ref().is_some_and(|peers| peers.pending());
-        pending && order.as_ref().is_none_or(|order| order.halted().is_none())
+        let pending =
+            order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
+                || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
+                || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
+        pending && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
     }
 }
 
 /// How long a loop that is stopping waits for work in progress.
 const STOP_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
-/// The stages that run in this loop. Those of other loops are reached through lanes, whose bells wake their loop.
+/// The stages that run in one event loop. They reach the stages of other loops through channels, which wake the receiving loop.
 #[derive(Default)]
 pub struct LoopStages {
     edge: Option<Edge>,
@@ -184,34 +184,39 @@ pub struct LoopStages {
     peers: Option<Peers>,
     apply: Option<Apply>,
     last_turns: LastTurns,
-    /// Where the loop that has the state publishes the state and the node's standing for the doors.
+    /// Set only in the apply stage's loop, which publishes the state and the cluster view to the doors.
     doors: Option<Arc<Servers>>,
     /// The deadline of a shutdown in progress.
-    stops_by: Option<Nanos>,
+    stop_deadline: Option<Nanos>,
     done: bool,
-    /// How far the stages were when the drive last asked.
-    work: [u64; 4],
+    /// The commit index, last index, applied index and edge activity at the last call of `is_quiet`.
+    progress: [u64; 4],
 }
 
 impl LoopStages {
     /// Moves each stage to the loop that the layout has chosen for it. Returns one entry for each of `loops`.
-    pub fn distribute(loops: &[Loop], core: Core, edges: Vec<Edge>, doors: Arc<Servers>) -> Vec<LoopStages> {
-        let mut all: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
-        for (lane, edge) in edges.into_iter().enumerate() {
-            all[Endpoint::Edge(lane).loop_in(loops)].edge = Some(edge);
+    pub fn distribute(
+        loops: &[LoopSpec],
+        core: CoreStages,
+        edges: Vec<Edge>,
+        doors: Arc<Servers>,
+    ) -> Vec<LoopStages> {
+        let mut groups: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
+        for (edge_id, edge) in edges.into_iter().enumerate() {
+            groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);
         }
-        let home = |stage| Endpoint::Stage(stage).loop_in(loops);
-        all[home(Stage::Order)].order = Some(core.order);
-        all[home(Stage::Store)].store = Some(core.store);
-        all[home(Stage::Peer)].peers = Some(core.peers);
-        all[home(Stage::Apply)].apply = Some(core.apply);
-        all[home(Stage::Apply)].doors = Some(doors);
-        all
+        let loop_index = |stage| Endpoint::Stage(stage).loop_index(loops);
+        groups[loop_index(Stage::Order)].order = Some(core.order);
+        groups[loop_index(Stage::Store)].store = Some(core.store);
+        groups[loop_index(Stage::Peer)].peers = Some(core.peers);
+        groups[loop_index(Stage::Apply)].apply = Some(core.apply);
+        groups[loop_index(Stage::Apply)].doors = Some(doors);
+        groups
     }
 
-    /// Why the node has to stop, if its order stage is here and has halted.
-    pub fn halted(&self) -> Option<&str> {
-        self.order.as_ref().and_then(Order::halted)
+    /// The reason why the node must stop, if this loop runs the order stage and that stage has halted.
+    pub fn halt_reason(&self) -> Option<&str> {
+        self.order.as_ref().and_then(Order::halt_reason)
     }
 
     fn stages(&mut self) -> Stages<'_> {
@@ -226,7 +231,7 @@ impl LoopStages {
     }
 }
 
-impl Station for LoopStages {
+impl StageGroup for LoopStages {
     fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
         self.stages().on_net(now, event, ports);
     }
@@ -235,66 +240,66 @@ impl Station for LoopStages {
         self.stages().on_disk(now, event, ports);
     }
 
-    fn on_bell(&mut self) {
+    fn on_wake(&mut self) {
         self.last_turns = LastTurns::default();
     }
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
-        if self.stops_by.is_some() {
+        if self.stop_deadline.is_some() {
             self.last_turns = LastTurns::default(); // While stopping, run every stage in each turn.
         }
-        let turn = self.stages().round(now, ports);
+        let turn = self.stages().run_round(now, ports);
         if let (Some(doors), Some(apply)) = (&self.doors, &self.apply) {
-            doors.see(&Seen { now, standing: apply.standing(), machine: apply.machine() });
+            doors.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
         }
-        if let Some(why) = self.halted() {
-            tracing::error!("stopping: {why}");
+        if let Some(reason) = self.halt_reason() {
+            tracing::error!("stopping: {reason}");
             self.done = true;
         }
-        // The order stage hands leadership over first. The other loops keep running until the drive stops them.
-        let may_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
-        let Some(until) = &mut self.stops_by else { return turn };
-        if !may_stop {
-            *until = now.plus(STOP_TIMEOUT);
+        // The order stage transfers leadership first. The other loops keep running until the runtime stops them.
+        let can_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
+        let Some(deadline) = &mut self.stop_deadline else { return turn };
+        if !can_stop {
+            *deadline = now.plus(STOP_TIMEOUT);
             return turn;
         }
-        let until = *until;
+        let deadline = *deadline;
         let is_closed = self.store.as_mut().is_none_or(|store| {
             store.close();
             store.is_closed()
         });
-        self.done |= is_closed || now >= until;
-        Turn { again: !self.done, ..turn }
+        self.done |= is_closed || now >= deadline;
+        Turn { has_more_work: !self.done, ..turn }
     }
 
     fn is_quiet(&mut self) -> bool {
         if self.peers.is_some() && self.order.is_none() {
-            return false; // Without `order` it is unknown what the members' messages were.
+            return false; // Only `order` knows whether the peers' messages were just heartbeats.
         }
         let (commit, last) = self.order.as_ref().map_or((0, 0), |order| {
             let replica = order.replica();
-            (replica.commit().0, replica.log().last().0)
+            (replica.commit().0, replica.log().last_index().0)
         });
         let applied = self.apply.as_ref().map_or(0, |apply| apply.applied().0);
-        let asked = self.edge.as_ref().map_or(0, Edge::activity);
-        let work = [commit, last, applied, asked];
-        let waits = self.edge.as_ref().is_some_and(Edge::is_waited_for);
-        std::mem::replace(&mut self.work, work) == work && !waits
+        let edge_activity = self.edge.as_ref().map_or(0, Edge::activity_count);
+        let progress = [commit, last, applied, edge_activity];
+        let has_pending_requests = self.edge.as_ref().is_some_and(Edge::has_pending_requests);
+        std::mem::replace(&mut self.progress, progress) == progress && !has_pending_requests
     }
 
-    fn awaits_sent(&self) -> bool {
-        self.edge.as_ref().is_some_and(Edge::awaits_sent)
-            || self.peers.as_ref().is_some_and(Peers::awaits_sent)
+    fn is_blocked_on_send(&self) -> bool {
+        self.edge.as_ref().is_some_and(Edge::is_blocked_on_send)
+            || self.peers.as_ref().is_some_and(Peers::is_blocked_on_send)
     }
 
-    fn doing(&self) -> String {
-        let apply = self.apply.as_ref().map(Apply::effort);
-        let edge = self.edge.as_ref().map(Edge::doing);
+    fn describe_work(&self) -> String {
+        let apply = self.apply.as_ref().map(Apply::describe_largest_command);
+        let edge = self.edge.as_ref().map(Edge::describe_work);
         apply.into_iter().chain(edge).collect::<Vec<_>>().join("; ")
     }
 
     fn on_stop(&mut self, now: Nanos) {
-        self.stops_by = Some(now.plus(STOP_TIMEOUT));
+        self.stop_deadline = Some(now.plus(STOP_TIMEOUT));
         if let Some(order) = &mut self.order {
             order.stop(now);
         }

@@ -1,141 +1,142 @@
-//! The stage that owns the disk: it appends batches, acknowledges what is durable, cuts, repairs and recycles the log, and writes
-//! the superblock, the snapshot files and the page files.
+//! The store stage owns the disk. It appends batches and acknowledges them when they are durable. It also truncates, repairs and
+//! recycles the log, and writes the superblock, the snapshot files and the page files.
 //!
-//! Several batches are in flight at a time. A batch is durable when its body and its frame are written, and it is acknowledged
-//! only together with all batches before it. A cut or restart waits for everything in flight, then for the superblock; before
-//! that, nothing is written into the freed space. Any failed write is final: the stage reports it and stops.
+//! Several batches are in flight at a time. A batch is durable when its body and its frame are written, and is acknowledged only
+//! when all earlier batches are durable too. A truncation or log reset waits for all in-flight writes and then for the superblock
+//! write. Until then, the freed space is not reused. A failed log write is fatal, so the stage reports it and stops.
 
-mod marks;
+pub mod harness;
 mod ops;
 mod pages;
 mod reads;
-pub mod rig;
 mod snapshots;
 mod space;
+mod superblock;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use marks::{Restart, Supers};
-use ops::{Op, Ops};
+use ops::{DiskOps, Op};
 use pages::Pages;
 pub use pages::Scrubber;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File, Turn};
 use quorate_base::{Epoch, Index, Nanos};
-use quorate_journal::parcel::{StoreIn, StoreOut};
-use quorate_journal::{Batch, Log, NoPlace};
+use quorate_journal::message::{StoreIn, StoreOut};
+use quorate_journal::{Batch, Log, PlacementError};
 use reads::Fetch;
 use snapshots::Snapshots;
-use space::Space;
+use space::SpaceState;
+use superblock::{LogReset, SuperblockWriter};
 
-use crate::lane::{self, Rx, Tx};
+use crate::channel::{self, Rx, Tx};
 use crate::snapshot_files::PageFiles;
 
-/// The maximum number of answers that are held while order's lane is full; then no more input is taken.
-const OUT_MAX: usize = 64;
+/// The stage stops accepting input when this many responses are waiting for a slot in the channel to order.
+const OUTBOX_MAX: usize = 64;
 
-/// The maximum number of fetches in flight; further ones wait in the lane. Each may hold a megabyte, and apply has up to eight.
+/// The maximum number of fetches in flight. Further fetches wait in the channel. Each may hold a megabyte, and apply issues up to
+/// eight.
 const FETCHES_MAX: usize = 16;
 
 /// The maximum number of repairs at a time.
 const REPAIRS_MAX: usize = 64;
 
-/// When so many batches are in flight, further ones wait, and are then written together. On a disk that does fifty synced writes
-/// a second, a write of a hundred batches takes as long as a write of one.
-const APART_MAX: usize = 16;
+/// With this many batches in flight, further batches are queued and then written together. On a disk that does fifty synced
+/// writes per second, writing a hundred batches takes as long as writing one.
+const SEPARATE_WRITES_MAX: usize = 16;
 
-/// How long the store waits for another batch before it writes its watermark, when none is in flight.
-const QUIET: Nanos = Nanos(3_000_000);
+/// How long an idle store waits for another batch before it writes a separate frame for the watermark (the durable index).
+const WATERMARK_DELAY: Nanos = Nanos(3_000_000);
 
 /// How long to wait for the next attempt after a segment could not be created.
-const RETRY: Nanos = Nanos(1_000_000_000);
+const CREATE_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
 
 pub struct Store {
     log: Log,
     rx: Rx<StoreIn>,
     tx: Tx<StoreOut>,
-    out: VecDeque<StoreOut>,
-    /// A parcel that has to wait for operations in flight. All parcels behind it wait, too.
-    waiting: Option<StoreIn>,
-    /// Batches to write, in order: they wait while the disk is busy, or the log has no space. Other requests overtake them:
-    /// promises must not wait for a slow disk's backlog, and requests that make room may come later.
+    outbox: VecDeque<StoreOut>,
+    /// A request that must wait for in-flight operations. It blocks all requests behind it.
+    blocked_request: Option<StoreIn>,
+    /// Batches waiting to be written, because the disk is busy or the log is full. Other requests overtake them. Promises must
+    /// not wait behind a slow disk's backlog, and a request that frees space may arrive after the batches.
     queue: VecDeque<(Epoch, Batch)>,
-    ops: Ops,
-    flight: VecDeque<Flight>,
-    flight_bytes: usize,
-    /// Incremented when the log's end is moved: completions of earlier writes are stale.
+    ops: DiskOps,
+    in_flight: VecDeque<InFlightBatch>,
+    in_flight_bytes: usize,
+    /// Incremented by each truncation or log reset. Completions with an older value are stale.
     fence: u32,
     /// Everything appended up to here is on stable media; damage found at open is not counted.
-    written: Index,
-    /// The highest index acknowledged, and the epoch of its batch.
-    reported: Index,
-    writer: Epoch,
-    unknown: BTreeSet<Index>,
+    written_index: Index,
+    /// The highest index acknowledged to the order stage.
+    reported_index: Index,
+    writer_epoch: Epoch,
+    unknown_slots: BTreeSet<Index>,
     repairs: BTreeMap<Index, Batch>,
-    reads: Vec<Fetch>,
-    next_fetch: u64,
-    /// The watermark that some frame on disk carries.
-    marked: Index,
-    /// The commit point that the last frame carries.
-    framed_commit: Index,
-    /// The durable head and the commit point for the next state frame, and until when it waits for another batch.
-    quiet: ([Index; 2], Nanos),
+    fetches: Vec<Fetch>,
+    next_fetch_id: u64,
+    /// The highest durable index recorded in a frame on disk.
+    persisted_watermark: Index,
+    /// The commit index recorded in the last frame.
+    persisted_commit: Index,
+    /// The durable index and commit index for the next state frame, and the time at which that frame is due.
+    pending_watermark: ([Index; 2], Nanos),
     /// The log below this is no longer needed. It is recycled up to the first write in flight.
     recycle_below: Index,
-    supers: Supers,
-    space: Space,
+    superblock: SuperblockWriter,
+    space: SpaceState,
     snapshots: Snapshots,
     pages: Pages,
     /// A disk operation has completed since the last turn.
     has_events: bool,
-    /// The process is about to end: no more input is taken.
+    /// Set at shutdown. The stage accepts no more input.
     closing: bool,
     failed: bool,
 }
 
-/// A batch on its way to the disk.
+/// A batch that is being written.
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     index: Index,
     epoch: Epoch,
     bytes: usize,
     /// Writes that have not completed.
-    left: usize,
+    pending_writes: usize,
 }
 
 impl Store {
     /// `snapshots` are the snapshot files that exist; of two files for one index, the last one is used.
     pub fn new(log: Log, snapshots: Vec<File>, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
-        let base = log.sup().marks.base.index;
-        let lost = log.slots().filter(|slot| !slot.is_present() && slot.index > base);
-        let unknown = lost.map(|slot| slot.index).collect();
+        let base = log.superblock().hard_state.base.index;
+        let lost_slots = log.slots().filter(|slot| !slot.is_present() && slot.index > base);
+        let unknown_slots = lost_slots.map(|slot| slot.index).collect();
         Store {
             rx,
             tx,
-            out: VecDeque::new(),
-            waiting: None,
+            outbox: VecDeque::new(),
+            blocked_request: None,
             queue: VecDeque::new(),
-            ops: Ops::default(),
-            flight: VecDeque::new(),
-            flight_bytes: 0,
+            ops: DiskOps::default(),
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             fence: 0,
-            written: log.last(),
-            reported: log.durable(),
-            writer: Epoch(0),
-            unknown,
+            written_index: log.last_index(),
+            reported_index: log.durable(),
+            writer_epoch: Epoch(0),
+            unknown_slots,
             repairs: BTreeMap::new(),
-            reads: Vec::new(),
-            next_fetch: 0,
-            marked: log.durable(),
-            framed_commit: log.commit(),
-            quiet: ([Index(0); 2], Nanos(0)),
+            fetches: Vec::new(),
+            next_fetch_id: 0,
+            persisted_watermark: log.durable(),
+            persisted_commit: log.commit(),
+            pending_watermark: ([Index(0); 2], Nanos(0)),
             recycle_below: Index(0),
-            supers: Supers::default(),
-            space: Space::default(),
+            superblock: SuperblockWriter::default(),
+            space: SpaceState::default(),
             snapshots: Snapshots::new(log.cluster(), snapshots),
-            pages: Pages::new(log.params().strip_bytes(), PageFiles::default(), Scrubber::default()),
+            pages: Pages::new(log.params().extent_bytes(), PageFiles::default(), Scrubber::default()),
             has_events: false,
             closing: false,
             failed: false,
@@ -144,8 +145,8 @@ impl Store {
     }
 
     /// Sets the page files and the roots that exist.
-    pub fn with_pages(self, found: PageFiles, scrubber: Scrubber) -> Store {
-        Store { pages: Pages::new(self.log.params().strip_bytes(), found, scrubber), ..self }
+    pub fn with_pages(self, page_files: PageFiles, scrubber: Scrubber) -> Store {
+        Store { pages: Pages::new(self.log.params().extent_bytes(), page_files, scrubber), ..self }
     }
 
     pub fn log(&self) -> &Log {
@@ -158,25 +159,25 @@ impl Store {
     }
 
     /// Whether there is anything to do in the next turn.
-    pub fn has_news(&self) -> bool {
-        self.has_events || !self.rx.is_empty() || !self.out.is_empty() && self.tx.room() > 0
+    pub fn has_work(&self) -> bool {
+        self.has_events || !self.rx.is_empty() || !self.outbox.is_empty() && self.tx.free_slots() > 0
     }
 
     /// Describes the work in progress.
-    pub fn doing(&self) -> String {
-        let waiting: String = format!("{:?}", self.waiting).chars().take(80).collect();
+    pub fn describe_progress(&self) -> String {
+        let blocked_request: String = format!("{:?}", self.blocked_request).chars().take(80).collect();
         format!(
-            "store: waits with {waiting}; {}; {}; {}",
-            self.ops.doing(),
-            self.snapshots.doing(),
-            self.pages.doing()
+            "store: waits with {blocked_request}; {}; {}; {}",
+            self.ops.describe(),
+            self.snapshots.describe(),
+            self.pages.describe()
         )
     }
 
     /// Whether nothing is in flight and nothing waits.
     pub fn is_idle(&self) -> bool {
-        let idle = self.waiting.is_none() && self.queue.is_empty() && self.ops.is_empty();
-        idle && self.rx.is_empty() && self.out.is_empty()
+        let idle = self.blocked_request.is_none() && self.queue.is_empty() && self.ops.is_empty();
+        idle && self.rx.is_empty() && self.outbox.is_empty()
     }
 
     pub fn on_disk(&mut self, now: Nanos, event: DiskEvent, disk: &mut impl Disk) {
@@ -189,24 +190,28 @@ impl Store {
         // Completions of tokens that are not in use are stale.
         let Some(op) = self.ops.take(token).filter(|_| !self.failed) else { return };
         let result = match op {
-            Op::Append { .. } | Op::Super if planted::is(Bug::ForgiveFailedFlush) => {
+            Op::Append { .. } | Op::Superblock if planted::is(Bug::ForgiveFailedFlush) => {
                 Ok(result.unwrap_or(None))
             }
             _ => result,
         };
-        let had_heard = std::mem::replace(&mut self.has_events, true);
+        let had_events = std::mem::replace(&mut self.has_events, true);
         match (op, result) {
             // Only the last write of a batch needs a turn.
             (Op::Append { fence, index }, Ok(_)) => {
-                self.has_events = self.on_appended(fence, index) || had_heard
+                self.has_events = self.on_appended(fence, index) || had_events
             }
-            (Op::State(watermark), Ok(_)) => self.marked = self.marked.max(watermark),
-            (Op::Super, Ok(_)) => self.on_super(disk),
+            (Op::Watermark(watermark), Ok(_)) => {
+                self.persisted_watermark = self.persisted_watermark.max(watermark)
+            }
+            (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
-            (Op::Create, result) => self.on_created(now, result.map(|_| ()), disk),
+            (Op::CreateSegment, result) => self.on_created(now, result.map(|_| ()), disk),
             (Op::Fetch(id), result) => self.on_fetched(id, result.ok().flatten(), disk),
             (Op::Pages(step), result) => self.on_pages(step, result, disk),
-            (Op::Snapshot(index, life, step), result) => self.on_snapshot((index, life, step), result, disk),
+            (Op::Snapshot(index, attempt, step), result) => {
+                self.on_snapshot((index, attempt, step), result, disk)
+            }
             (_, Err(fault)) => self.fail(fault),
         }
     }
@@ -217,284 +222,297 @@ impl Store {
             self.flush();
             return Turn::IDLE;
         }
-        while self.out.len() < OUT_MAX && !self.closing {
-            let Some(parcel) = self.waiting.take().or_else(|| self.rx.take()) else { break };
-            self.waiting = self.accept(now, parcel, disk);
-            if self.waiting.is_some() || self.failed {
+        while self.outbox.len() < OUTBOX_MAX && !self.closing {
+            let Some(request) = self.blocked_request.take().or_else(|| self.rx.try_recv()) else { break };
+            self.blocked_request = self.handle_request(now, request, disk);
+            if self.blocked_request.is_some() || self.failed {
                 break;
             }
         }
         self.recycle();
         self.write_queued(now, disk);
-        self.report();
-        self.keep_spare(now, disk);
-        if !self.repairs.is_empty() && !self.supers.moves_end() {
+        self.report_durable();
+        self.ensure_spare_segment(now, disk);
+        if !self.repairs.is_empty() && !self.superblock.is_truncating() {
             self.start_repairs(disk);
         }
-        let quiet = self.mark_when_idle(now, disk);
-        let left = self.log.left(!self.is_blocked());
-        let check = self.snapshots.turn(now, left, &mut self.ops, disk).min(self.turn_pages(now, disk));
+        let watermark_deadline = self.write_watermark_if_idle(now, disk);
+        let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
+        let background_deadline =
+            self.snapshots.turn(now, free_bytes, &mut self.ops, disk).min(self.turn_pages(now, disk));
         self.flush();
-        let retry = if self.out.is_empty() { Nanos::MAX } else { now.plus(lane::RETRY) };
-        let deadline = self.retry_at().min(quiet).min(check).min(retry);
-        let more = !self.out.is_empty() || self.waiting.is_none() && !self.rx.is_empty() && !self.closing;
-        Turn { again: more && self.tx.room() > 0, deadline }
+        let retry_at = if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
+        let deadline = self.retry_at().min(watermark_deadline).min(background_deadline).min(retry_at);
+        let has_more =
+            !self.outbox.is_empty() || self.blocked_request.is_none() && !self.rx.is_empty() && !self.closing;
+        Turn { has_more_work: has_more && self.tx.free_slots() > 0, deadline }
     }
 
-    /// Takes a parcel, or gives it back because it must wait.
-    fn accept(&mut self, now: Nanos, parcel: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
-        match parcel {
+    /// Handles a request, or returns it if it must wait.
+    fn handle_request(&mut self, now: Nanos, request: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
+        match request {
             StoreIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
-            StoreIn::Decided(commit) => self.log.commit = self.log.commit.max(commit),
-            StoreIn::Mark(marks) => {
+            StoreIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
+            StoreIn::SaveHardState(hard_state) => {
                 if planted::is(Bug::MarkBeforeFlush) {
-                    self.out.push_back(StoreOut::Marked(marks.clone()));
+                    self.outbox.push_back(StoreOut::HardStateSaved(hard_state.clone()));
                 }
-                self.supers.mark(marks, &self.log, &mut self.ops, disk);
+                self.superblock.set_hard_state(hard_state, &self.log, &mut self.ops, disk);
             }
-            StoreIn::Cut { epoch, after } => {
+            StoreIn::Truncate { epoch, after } => {
                 if !self.is_drained() {
-                    return Some(StoreIn::Cut { epoch, after });
+                    return Some(StoreIn::Truncate { epoch, after });
                 }
-                self.writer = epoch;
+                self.writer_epoch = epoch;
                 self.queue.retain(|(_, batch)| batch.index() <= after);
-                // If the log on the disk ends before `after`, there is nothing to cut.
-                match self.log.last() < after {
-                    true => self.out.push_back(StoreOut::CutDone { epoch, after }),
-                    false => self.supers.cut(epoch, after, &self.log, &mut self.ops, disk),
+                // If the log on disk ends before `after`, only queued batches had to be dropped.
+                match self.log.last_index() < after {
+                    true => self.outbox.push_back(StoreOut::Truncated { epoch, after }),
+                    false => self.superblock.truncate(epoch, after, &self.log, &mut self.ops, disk),
                 }
             }
-            StoreIn::Restart { epoch, base, config, config_at } => {
+            StoreIn::ResetLog { epoch, base, config, config_index } => {
                 if !self.is_drained() {
-                    return Some(StoreIn::Restart { epoch, base, config, config_at });
+                    return Some(StoreIn::ResetLog { epoch, base, config, config_index });
                 }
-                self.writer = epoch;
+                self.writer_epoch = epoch;
                 self.queue.clear();
-                let restart = Restart { epoch, base, config, config_at };
-                self.supers.restart(restart, &self.log, &mut self.ops, disk);
+                let restart = LogReset { epoch, base, config, config_index };
+                self.superblock.reset(restart, &self.log, &mut self.ops, disk);
             }
             StoreIn::Recycle { below } => {
-                let base = self.log.sup().marks.base.index;
+                let base = self.log.superblock().hard_state.base.index;
                 assert!(
-                    below <= self.supers.coming_base().unwrap_or(base).next()
+                    below <= self.superblock.pending_base().unwrap_or(base).next()
                         || planted::is(Bug::RecycleBeforeSuper),
                     "recycling above the base"
                 );
                 self.recycle_below = below;
             }
             StoreIn::Repair { batch } => {
-                let crowded = self.repairs.len() >= REPAIRS_MAX && self.ops.touch_repairs();
-                if self.supers.moves_end() || crowded {
+                let is_at_limit = self.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
+                if self.superblock.is_truncating() || is_at_limit {
                     return Some(StoreIn::Repair { batch });
                 }
                 self.repair(batch, disk);
             }
-            StoreIn::Fetch { ticket, from, bytes } => {
-                if self.fetches() >= FETCHES_MAX {
-                    return Some(StoreIn::Fetch { ticket, from, bytes });
+            StoreIn::Fetch { request_id, from, bytes } => {
+                if self.fetch_count() >= FETCHES_MAX {
+                    return Some(StoreIn::Fetch { request_id, from, bytes });
                 }
-                self.fetch(ticket, from, bytes, disk);
+                self.fetch(request_id, from, bytes, disk);
             }
             StoreIn::SnapshotChunk { .. }
             | StoreIn::SnapshotSeal { .. }
             | StoreIn::SnapshotRead { .. }
             | StoreIn::SnapshotKeep { .. }
-            | StoreIn::SnapshotDrop { .. }
-            | StoreIn::SnapshotRemove { .. } => return self.accept_snapshot(parcel, disk),
+            | StoreIn::SnapshotDiscard { .. }
+            | StoreIn::SnapshotRemove { .. } => return self.accept_snapshot(request, disk),
             StoreIn::CheckpointBegin { .. }
-            | StoreIn::Strip { .. }
+            | StoreIn::WriteExtent { .. }
             | StoreIn::CheckpointRoot { .. }
             | StoreIn::PagesRead { .. }
             | StoreIn::Scrub(_)
-            | StoreIn::Hurry { .. } => return self.accept_pages(now, parcel, disk),
+            | StoreIn::Unthrottle { .. } => return self.accept_pages(now, request, disk),
         }
         None
     }
 
-    /// Whether the log's end may be moved: neither the log nor the superblock is being written.
+    /// Whether the log may be truncated or reset, which requires that no log or superblock write is in flight. A late write could
+    /// otherwise overwrite a reused slot.
     fn is_drained(&self) -> bool {
-        let hasty = planted::is(Bug::LateWriteOnReusedSlot) || planted::is(Bug::SkipCompletionFence);
-        (hasty || self.flight.is_empty() && !self.ops.touch_log()) && self.supers.is_idle()
+        let skips_drain = planted::is(Bug::LateWriteOnReusedSlot) || planted::is(Bug::SkipCompletionFence);
+        (skips_drain || self.in_flight.is_empty() && !self.ops.has_log_writes()) && self.superblock.is_idle()
     }
 
-    /// Recycles log that is no longer needed. The base above it must be durable, and no write in flight may go to a freed file: a
-    /// batch that a majority has, but this disk does not yet, may already lie below a snapshot.
+    /// Recycles the log below `recycle_below`. The new base must be durable first, and no in-flight write may target a freed
+    /// file. Such writes exist, because a snapshot may cover a batch that a majority has stored but this disk has not.
     fn recycle(&mut self) {
-        let first_written = self.flight.front().map_or(Index(u64::MAX), |flight| flight.index);
-        if self.recycle_below > self.log.sup().marks.base.index.next()
+        let first_in_flight = self.in_flight.front().map_or(Index(u64::MAX), |entry| entry.index);
+        if self.recycle_below > self.log.superblock().hard_state.base.index.next()
             && !planted::is(Bug::RecycleBeforeSuper)
-            || self.recycle_below <= self.log.first()
-            || self.ops.touch_old_segments()
-            || self.supers.moves_end()
+            || self.recycle_below <= self.log.first_index()
+            || self.ops.has_old_segment_writes()
+            || self.superblock.is_truncating()
         {
             return;
         }
         let surplus = u64::from(planted::is(Bug::RecycleTooMuch)) * u64::from(self.log.params().slots());
-        let newest = self.pages.newest_root().filter(|_| planted::is(Bug::RecycleToNewestRoot));
-        let (before, below) =
-            (self.log.left(false), newest.map_or(self.recycle_below, |root| root.index.next()));
-        self.log.recycle(Index(below.min(first_written).0 + surplus));
-        self.snapshots.on_recycled(self.log.left(false) - before);
-        self.pages.on_recycled(self.log.left(false) - before);
-        if first_written >= self.recycle_below {
+        let newest_root = self.pages.newest_root().filter(|_| planted::is(Bug::RecycleToNewestRoot));
+        let (free_before, below) =
+            (self.log.free_bytes(false), newest_root.map_or(self.recycle_below, |root| root.index.next()));
+        self.log.recycle(Index(below.min(first_in_flight).0 + surplus));
+        self.snapshots.on_recycled(self.log.free_bytes(false) - free_before);
+        self.pages.on_recycled(self.log.free_bytes(false) - free_before);
+        if first_in_flight >= self.recycle_below {
             self.recycle_below = Index(0);
         }
     }
 
-    /// Starts to write queued batches, in order, as many as the disk should have in flight.
+    /// Starts writing queued batches in order, up to the in-flight limits.
     fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
-        // A cut or restart, in progress or waiting, moves the end to which they would be appended.
-        let moves = matches!(self.waiting, Some(StoreIn::Cut { .. } | StoreIn::Restart { .. }));
-        if moves || self.supers.moves_end() || self.closing || self.flight.len() >= APART_MAX {
+        // Do not append while a truncation or reset is pending, because it moves the end of the log.
+        let is_truncating =
+            matches!(self.blocked_request, Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. }));
+        if is_truncating
+            || self.superblock.is_truncating()
+            || self.closing
+            || self.in_flight.len() >= SEPARATE_WRITES_MAX
+        {
             return;
         }
         let params = *self.log.params();
         // How much may be written before the current snapshot or checkpoint makes progress.
-        let reserve = self.snapshots.reserve();
-        let mut may_take = match reserve {
-            0 => self.pages.log_may_take(self.log.taken()),
-            _ => self.log.left(!self.is_blocked()).saturating_sub(reserve),
+        let reserve = self.snapshots.reserved_log_bytes();
+        let mut budget = match reserve {
+            0 => self.pages.log_allowance(self.log.used_bytes()),
+            _ => self.log.free_bytes(!self.is_growth_blocked()).saturating_sub(reserve),
         };
         while let Some((_, batch)) = self.queue.front()
-            && may_take > 0
-            && self.flight.len() < params.window_batches as usize
-            && (self.flight.is_empty()
-                || self.flight_bytes + batch.block().padded().len() <= params.window_bytes)
+            && budget > 0
+            && self.in_flight.len() < params.window_batches as usize
+            && (self.in_flight.is_empty()
+                || self.in_flight_bytes + batch.block().padded().len() <= params.window_bytes)
         {
             let (epoch, batch) = self.queue.pop_front().expect("checked above");
-            may_take = may_take.saturating_sub(batch.block().padded().len() as u64);
+            budget = budget.saturating_sub(batch.block().padded().len() as u64);
             if self.append(epoch, &batch, disk).is_err() {
                 self.queue.push_front((epoch, batch));
-                return self.keep_spare(now, disk);
+                return self.ensure_spare_segment(now, disk);
             }
         }
     }
 
-    fn append(&mut self, epoch: Epoch, batch: &Batch, disk: &mut impl Disk) -> Result<(), NoPlace> {
+    fn append(&mut self, epoch: Epoch, batch: &Batch, disk: &mut impl Disk) -> Result<(), PlacementError> {
         let (index, bytes) = (batch.index(), batch.block().padded().len());
         let writes = self.log.append(batch)?;
-        self.framed_commit = self.log.commit();
-        self.writer = epoch;
-        self.flight.push_back(Flight { index, epoch, bytes, left: writes.len() });
-        self.flight_bytes += bytes;
+        self.persisted_commit = self.log.commit();
+        self.writer_epoch = epoch;
+        self.in_flight.push_back(InFlightBatch { index, epoch, bytes, pending_writes: writes.len() });
+        self.in_flight_bytes += bytes;
         self.pages.on_appended(batch.block().len() as u64);
-        let frame = writes.len() - 1;
-        for (nth, write) in writes.into_iter().enumerate() {
+        let frame_position = writes.len() - 1;
+        for (position, write) in writes.into_iter().enumerate() {
             let mut op = Op::Append { fence: self.fence, index };
-            if nth == frame && planted::is(Bug::AckWithoutHeader) {
-                op = Op::State(Index(0));
-                self.flight.back_mut().expect("inserted above").left -= 1;
+            if position == frame_position && planted::is(Bug::AckWithoutHeader) {
+                op = Op::Watermark(Index(0));
+                self.in_flight.back_mut().expect("inserted above").pending_writes -= 1;
             }
             self.ops.write(op, write, disk);
         }
         if planted::is(Bug::AckBeforeFlush) {
-            self.written = index;
-            self.raise_durable();
+            self.written_index = index;
+            self.advance_durable();
         }
         Ok(())
     }
 
     /// Returns true if that was the last write of this batch.
     fn on_appended(&mut self, fence: u32, index: Index) -> bool {
-        // The log's end has been moved since: the write no longer counts.
+        // The log has since been truncated or reset, so this completion is stale.
         if fence != self.fence && !planted::is(Bug::SkipCompletionFence) {
             return true;
         }
-        let Some(front) = self.flight.front().map(|flight| flight.index) else { return true };
-        let nth = index.0.checked_sub(front.0).map(|nth| nth as usize);
-        let Some(flight) = nth.and_then(|nth| self.flight.get_mut(nth)) else { return true };
-        flight.left = flight.left.saturating_sub(1);
-        let is_whole = flight.left == 0;
-        if flight.left == 0 && planted::is(Bug::AckWithGap) {
-            self.written = self.written.max(index);
+        let Some(front) = self.in_flight.front().map(|entry| entry.index) else { return true };
+        let position = index.0.checked_sub(front.0).map(|position| position as usize);
+        let Some(entry) = position.and_then(|position| self.in_flight.get_mut(position)) else { return true };
+        entry.pending_writes = entry.pending_writes.saturating_sub(1);
+        let is_complete = entry.pending_writes == 0;
+        if entry.pending_writes == 0 && planted::is(Bug::AckWithGap) {
+            self.written_index = self.written_index.max(index);
         }
-        while self.flight.front().is_some_and(|flight| flight.left == 0) {
-            let done = self.flight.pop_front().expect("checked above");
-            self.flight_bytes -= done.bytes;
-            self.written = self.written.max(done.index);
-            self.writer = done.epoch;
+        while self.in_flight.front().is_some_and(|entry| entry.pending_writes == 0) {
+            let completed = self.in_flight.pop_front().expect("checked above");
+            self.in_flight_bytes -= completed.bytes;
+            self.written_index = self.written_index.max(completed.index);
+            self.writer_epoch = completed.epoch;
         }
-        self.raise_durable();
-        is_whole
+        self.advance_durable();
+        is_complete
     }
 
-    /// The durable head stops before the first damaged slot: an acknowledgement covers all batches below it.
-    fn raise_durable(&mut self) {
-        let sound = self.unknown.first().map_or(self.written, |bad| bad.prev().min(self.written));
-        self.log.durable = self.log.durable.max(sound);
+    /// Advances the durable index, but stops before the first damaged slot, because an acknowledgement covers all earlier
+    /// batches.
+    fn advance_durable(&mut self) {
+        let last_intact = self
+            .unknown_slots
+            .first()
+            .map_or(self.written_index, |damaged| damaged.prev().min(self.written_index));
+        self.log.durable = self.log.durable.max(last_intact);
     }
 
-    fn report(&mut self) {
-        if self.log.durable > self.reported {
-            self.reported = self.log.durable;
-            let (epoch, upto, taken) = (self.writer, self.reported, self.log.taken());
-            self.out.push_back(StoreOut::Durable { epoch, upto, taken });
+    fn report_durable(&mut self) {
+        if self.log.durable > self.reported_index {
+            self.reported_index = self.log.durable;
+            let (epoch, up_to, used_bytes) = (self.writer_epoch, self.reported_index, self.log.used_bytes());
+            self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
         }
     }
 
-    /// When no batch is in flight, writes a frame that says how far the log is durable and decided. The next batch's frame would
-    /// say the same, so this waits a moment for that batch: a single writer would otherwise pay for three writes instead of two.
-    /// Returns when to look again.
-    fn mark_when_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
-        let awaited = !self.closing && (self.waiting.is_some() || !self.rx.is_empty());
-        let dry = self.flight.is_empty() && !awaited;
-        if dry
-            && !self.supers.moves_end()
-            && (self.log.durable > self.marked || self.log.commit() > self.framed_commit)
-            && !self.ops.touch_state()
+    /// When no batch is in flight, writes a frame that records the durable index and the commit index. It first waits briefly for
+    /// another batch, whose frame would record the same. Otherwise a sequential writer would cause three writes per batch instead
+    /// of two. Returns the time of the next check.
+    fn write_watermark_if_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
+        let has_input = !self.closing && (self.blocked_request.is_some() || !self.rx.is_empty());
+        let is_idle = self.in_flight.is_empty() && !has_input;
+        if is_idle
+            && !self.superblock.is_truncating()
+            && (self.log.durable > self.persisted_watermark || self.log.commit() > self.persisted_commit)
+            && !self.ops.has_watermark_write()
             && self.log.has_segment()
         {
-            let news = [self.log.durable, self.log.commit()];
-            if self.quiet.0 != news {
-                self.quiet = (news, now.plus(QUIET));
+            let watermark = [self.log.durable, self.log.commit()];
+            if self.pending_watermark.0 != watermark {
+                self.pending_watermark = (watermark, now.plus(WATERMARK_DELAY));
             }
-            if now < self.quiet.1 && !self.closing {
-                return self.quiet.1;
+            if now < self.pending_watermark.1 && !self.closing {
+                return self.pending_watermark.1;
             }
-            self.framed_commit = self.log.commit();
+            self.persisted_commit = self.log.commit();
             let write = self.log.state_frame();
-            self.ops.write(Op::State(self.log.durable), write, disk);
+            self.ops.write(Op::Watermark(self.log.durable), write, disk);
         }
         Nanos::MAX
     }
 
-    /// The process is about to end: the watermark has to be written. Without it, the last batches would be taken for a torn tail
-    /// if they were damaged afterwards, and would be cut.
+    /// Begins shutdown, which writes the watermark without delay. Without the watermark, recovery would mistake later damage to
+    /// the last batches for a torn tail and truncate them.
     pub fn close(&mut self) {
         self.closing = true;
     }
 
     /// Whether no log write is in flight, and the watermark is on the disk.
     pub fn is_closed(&self) -> bool {
-        let framed_commit =
-            self.log.durable <= self.marked || !self.log.has_segment() || self.supers.moves_end();
-        self.failed || self.flight.is_empty() && framed_commit && !self.ops.touch_state()
+        let is_watermark_written = self.log.durable <= self.persisted_watermark
+            || !self.log.has_segment()
+            || self.superblock.is_truncating();
+        self.failed || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
     }
 
     fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
         let index = batch.index();
-        if !self.unknown.contains(&index) {
+        if !self.unknown_slots.contains(&index) {
             // Already intact, or no longer part of the log. Report it only if the log has this very batch.
-            if self.log.slot(index).is_some_and(|slot| slot.head.as_ref() == Some(batch.head())) {
-                self.out.push_back(StoreOut::Repaired { index });
+            if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header())) {
+                self.outbox.push_back(StoreOut::Repaired { index });
             }
             return;
         }
-        if planted::is(Bug::RepairInMemory) && self.unknown.remove(&index) {
+        if planted::is(Bug::RepairInMemory) && self.unknown_slots.remove(&index) {
             self.log.set_present(index);
-            self.out.push_back(StoreOut::Repaired { index });
+            self.outbox.push_back(StoreOut::Repaired { index });
             return;
         }
-        if self.log.fits(&batch) {
+        if self.log.matches_slot(&batch) {
             self.repairs.insert(index, batch);
             self.start_repairs(disk);
         }
     }
 
-    /// Writes the repairs whose place is known. A repair that must wait for its neighbour is tried again later.
+    /// Starts the repairs whose disk location is known. A repair that must wait for a neighbouring slot is retried later.
     fn start_repairs(&mut self, disk: &mut impl Disk) {
         for index in self.repairs.keys().copied().collect::<Vec<_>>() {
-            if self.ops.repairing(index) {
+            if self.ops.is_repairing(index) {
                 continue;
             }
             match self.log.repair(&self.repairs[&index]) {
@@ -503,75 +521,75 @@ impl Store {
                         self.ops.write(Op::Repair(index), write, disk);
                     }
                 }
-                Err(NoPlace::Full | NoPlace::Later) => {}
+                Err(PlacementError::Full | PlacementError::NeighbourUnknown) => {}
             }
         }
     }
 
     fn on_repaired(&mut self, index: Index) {
-        if self.ops.repairing(index) {
-            return; // Its body or its frame is still in flight.
+        if self.ops.is_repairing(index) {
+            return; // The batch's body or frame is still in flight.
         }
-        if self.repairs.remove(&index).is_some() && self.unknown.remove(&index) {
+        if self.repairs.remove(&index).is_some() && self.unknown_slots.remove(&index) {
             self.log.set_present(index);
-            self.raise_durable();
-            self.out.push_back(StoreOut::Repaired { index });
-            // Reported again: order has lowered its durable index when it learned of the damage.
-            let (epoch, upto, taken) = (self.writer, self.log.durable, self.log.taken());
-            self.out.push_back(StoreOut::Durable { epoch, upto, taken });
+            self.advance_durable();
+            self.outbox.push_back(StoreOut::Repaired { index });
+            // Report the durable index again, because order lowered its own copy when it learned of the damage.
+            let (epoch, up_to, used_bytes) = (self.writer_epoch, self.log.durable, self.log.used_bytes());
+            self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
         }
     }
 
-    fn on_super(&mut self, disk: &mut impl Disk) {
-        let Some(done) = self.supers.on_written(&mut self.ops, disk) else { return };
-        self.log.set_super(done.sup);
-        if let Some(marks) = done.marks {
+    fn on_superblock_written(&mut self, disk: &mut impl Disk) {
+        let Some(completed) = self.superblock.on_written(&mut self.ops, disk) else { return };
+        self.log.set_superblock(completed.superblock);
+        if let Some(hard_state) = completed.hard_state {
             // Batches that a snapshot covers need no repair.
-            self.unknown = self.unknown.split_off(&marks.base.index.next());
-            self.repairs = self.repairs.split_off(&marks.base.index.next());
-            self.raise_durable();
-            self.out.push_back(StoreOut::Marked(marks));
+            self.unknown_slots = self.unknown_slots.split_off(&hard_state.base.index.next());
+            self.repairs = self.repairs.split_off(&hard_state.base.index.next());
+            self.advance_durable();
+            self.outbox.push_back(StoreOut::HardStateSaved(hard_state));
         }
-        if let Some((epoch, after)) = done.cut {
-            self.log.cut(after);
-            self.end_moved();
-            self.out.push_back(StoreOut::CutDone { epoch, after });
+        if let Some((epoch, after)) = completed.truncation {
+            self.log.truncate(after);
+            self.on_truncated();
+            self.outbox.push_back(StoreOut::Truncated { epoch, after });
         }
-        if let Some(Restart { epoch, base, .. }) = done.restart {
+        if let Some(LogReset { epoch, base, .. }) = completed.reset {
             self.log.restart(base);
-            self.end_moved();
-            self.out.push_back(StoreOut::Restarted { epoch });
+            self.on_truncated();
+            self.outbox.push_back(StoreOut::LogReset { epoch });
         }
-        if done.files.is_some() {
-            self.on_counted();
+        if completed.file_count.is_some() {
+            self.on_segment_registered();
         }
-        self.supers.start(&self.log, &mut self.ops, disk);
+        self.superblock.start(&self.log, &mut self.ops, disk);
     }
 
-    fn end_moved(&mut self) {
+    fn on_truncated(&mut self) {
         self.fence += 1;
-        self.flight.clear();
-        self.flight_bytes = 0;
-        self.written = self.log.last();
-        self.reported = self.log.durable;
-        self.marked = self.log.durable;
-        self.framed_commit = self.log.commit();
-        self.unknown.retain(|&index| self.log.slot(index).is_some());
-        self.repairs.retain(|index, _| self.unknown.contains(index));
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
+        self.written_index = self.log.last_index();
+        self.reported_index = self.log.durable;
+        self.persisted_watermark = self.log.durable;
+        self.persisted_commit = self.log.commit();
+        self.unknown_slots.retain(|&index| self.log.slot(index).is_some());
+        self.repairs.retain(|index, _| self.unknown_slots.contains(index));
     }
 
     fn fail(&mut self, fault: DiskFault) {
         self.failed = true;
-        self.waiting = None;
-        self.out.clear(); // Answers that are not sent yet are dropped: only the failure counts now.
-        self.out.push_back(StoreOut::Failed(fault));
+        self.blocked_request = None;
+        self.outbox.clear(); // The failure supersedes all unsent responses.
+        self.outbox.push_back(StoreOut::Failed(fault));
         self.flush();
     }
 
     fn flush(&mut self) {
-        while self.tx.room() > 0 {
-            let Some(parcel) = self.out.pop_front() else { break };
-            self.tx.send(parcel);
+        while self.tx.free_slots() > 0 {
+            let Some(response) = self.outbox.pop_front() else { break };
+            self.tx.send(response);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Statistics of the data directory, which any thread may read. The drive measures the file system every few seconds, and the
+//! Statistics of the data directory, which any thread may read. The runtime measures the file system every few seconds, and the
 //! apply stage reports on checkpoints.
 
 use std::collections::VecDeque;
@@ -6,75 +6,85 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_observe::{Buckets, Counter};
-use quorate_state::table::Want;
+use quorate_state::table::LeafRequest;
 
 use crate::checkpoints::CheckpointCounters;
 
 #[derive(Debug)]
-pub struct Volume {
-    /// Bytes that the directory may take, and bytes that it takes.
-    pub bound: Counter,
-    pub taken: Counter,
-    /// Bytes that the state may grow to within the bound.
-    pub state: Counter,
-    /// The same while this node is the only voter and has checkpoints; and 1 if that is so.
-    pub state_alone: Counter,
-    pub is_alone: Counter,
+pub struct VolumeStats {
+    /// The size limit of the data directory, in bytes.
+    pub disk_limit: Counter,
+    pub used_bytes: Counter,
+    /// The maximum size of the state under `disk_limit`.
+    pub state_limit: Counter,
+    /// The state limit that applies while `is_sole_voter` is 1, which means that this node is the only member and uses
+    /// checkpoints.
+    pub sole_voter_state_limit: Counter,
+    pub is_sole_voter: Counter,
     pub checkpoints: CheckpointCounters,
     pub checkpoint_times: Arc<Buckets>,
     /// The bytes of all batches that this process has applied.
     pub log_bytes: Counter,
     /// 1 while the state of a peer is being received.
     pub is_receiving: Counter,
-    /// Unlike a `Counter`, this has several writers.
+    /// An atomic instead of a `Counter`, because several threads write it.
     pub blocking_reads: AtomicU64,
-    /// `Damage::reported` is not empty.
-    pub has_reports: AtomicBool,
-    damage: Mutex<Damage>,
+    /// `DamagedLeaves::reported` is not empty.
+    pub has_damage_reports: AtomicBool,
+    damage: Mutex<DamagedLeaves>,
 }
 
-/// What the apply stage and other threads tell each other about damaged leaves.
+/// Information about damaged leaves, shared between the apply stage and other threads.
 #[derive(Debug, Default)]
-pub struct Damage {
-    /// The places of some leaves that wait for their repair.
-    pub places: Vec<String>,
+pub struct DamagedLeaves {
+    /// The locations of the first few leaves that await repair.
+    pub locations: Vec<String>,
     /// Leaves that blocking reads have found damaged.
-    pub reported: Vec<Want>,
-    /// The last leaves that peers have supplied. A picture still refers to their damaged homes.
-    pub repaired: VecDeque<(Want, Vec<u8>)>,
+    pub reported: Vec<LeafRequest>,
+    /// The leaves that peers supplied most recently. Read views need these copies, because they still refer to the damaged
+    /// locations.
+    pub repaired: VecDeque<(LeafRequest, Vec<u8>)>,
 }
 
-impl Volume {
+impl VolumeStats {
     /// Bytes that the state may grow to.
     pub fn state_max(&self) -> u64 {
-        self.state.read().max(self.state_alone.read() * self.is_alone.read())
+        self.state_limit.read().max(self.sole_voter_state_limit.read() * self.is_sole_voter.read())
     }
 
-    pub fn damage(&self) -> MutexGuard<'_, Damage> {
+    pub fn damage(&self) -> MutexGuard<'_, DamagedLeaves> {
         self.damage.lock().expect("no holder of this lock can panic")
     }
 }
 
-impl Default for Volume {
-    /// Before the first measurement: no bound.
-    fn default() -> Volume {
-        let [bound, taken, state, state_alone, is_alone, log_bytes, is_receiving] = Default::default();
-        let (checkpoints, checkpoint_times, blocking_reads, has_reports, damage) = Default::default();
-        let volume = Volume {
-            bound,
-            taken,
-            state,
-            state_alone,
-            is_alone,
+impl Default for VolumeStats {
+    /// The state is unlimited until the first measurement.
+    fn default() -> VolumeStats {
+        let [
+            disk_limit,
+            used_bytes,
+            state_limit,
+            sole_voter_state_limit,
+            is_sole_voter,
+            log_bytes,
+            is_receiving,
+        ] = Default::default();
+        let (checkpoints, checkpoint_times, blocking_reads, has_damage_reports, damage) = Default::default();
+        let volume = VolumeStats {
+            disk_limit,
+            used_bytes,
+            state_limit,
+            sole_voter_state_limit,
+            is_sole_voter,
             checkpoints,
             checkpoint_times,
             log_bytes,
             is_receiving,
             blocking_reads,
-            has_reports,
+            has_damage_reports,
             damage,
         };
-        volume.state.set(u64::MAX);
+        volume.state_limit.set(u64::MAX);
         volume
     }
 }

@@ -4,21 +4,21 @@
 //! [`ops::Op`].
 
 mod checks;
+pub mod fast_path;
 pub mod ops;
-pub mod peek;
 mod records;
 pub mod reply;
-mod touched;
 pub mod wire;
+mod write_set;
 
 /// A request for a new exactly-once session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Open {
+pub struct OpenSession {
     pub window: u16,
     pub ttl_ms: u32,
 }
 
-impl Open {
+impl OpenSession {
     pub fn encode(&self) -> [u8; 8] {
         let mut bytes = [0; 8];
         bytes[0..2].copy_from_slice(&self.window.to_le_bytes());
@@ -26,9 +26,9 @@ impl Open {
         bytes
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Open> {
+    pub fn decode(bytes: &[u8]) -> Option<OpenSession> {
         let bytes: &[u8; 8] = bytes.try_into().ok()?;
         let window = u16::from_le_bytes([bytes[0], bytes[1]]);
-        Some(Open { window, ttl_ms: u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]) })
+        Some(OpenSession { window, ttl_ms: u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]) })
     }
 }

@@ -7,16 +7,16 @@
 //! `reply`) for each of its operations, concatenated. A query gets one reply. The bodies are:
 //!
 //! ```text
-//! Put         records: what was there before, if asked for and any
-//! Delete      deleted u64 | records: what was there before, if asked for
-//! Range       count u64 | records u32 | next u32 | records | key to go on from (`next` bytes of it; none: complete)
+//! Put         records: the previous version, if requested and present
+//! Delete      deleted u64 | records: the previous versions, if requested
+//! Range       count u64 | records u32 | next u32 | records | continuation key (`next` bytes; empty if complete)
 //! Txn         flags bit 0: it succeeded | one reply per executed step, nested ones likewise
 //! Grant       lease u64 | ttl_s u64
 //! Revoke      deleted u64
 //! Compact     nothing
 //! History     next revision u64 | next sub u32 | zero u32 | groups
 //! Lease       lease u64 | granted_s u64 | left_ms u64 | keys u32 | next u32 | records without values | next key
-//! Leases      count u64 | leases u64 each | the last one is where to go on from, if flags say `PARTIAL`
+//! Leases      count u64 | leases u64 each (with the flag `PARTIAL`, continue after the last lease)
 //! Totals      compacted u64 | keys u64 | history bytes u64 | budget u64 | leases u64 | bytes of the keys u64 | bytes of all
 //!             versions u64 | quota u64 | downgrade u64 | alarms: kind u64, member u64 each
 //! ```
@@ -25,50 +25,50 @@
 //! 0 mod u64 | 8 create u64 | 16 version u64 | 24 lease u64 | 32 key length u16 | 34 flags u16 | 36 value length u32
 //! 40 key | value | zeros
 //! ```
-//! **Changes** (what watchers get, and what `History` returns) are groups, one for each revision, in order:
+//! **Changes** (what watchers get, and what `HistoryQuery` returns) are groups, one for each revision, in order:
 //! ```text
 //! 0 revision u64 | 8 events u32 | 12 length u32: of all events | events
 //! ```
-//! A group larger than `GROUP_BYTES` omits its events and has the count `EVENTS_UNTOLD`. Watchers then fetch the events with
-//! `History`. An event is a record. In a deletion, the version, create revision and lease are zero and the value is empty. If the
-//! next record has the flag `BEFORE`, it holds the version that the event replaced.
+//! A group larger than `GROUP_BYTES` omits its events and has the count `EVENTS_OMITTED`. Watchers then fetch the events with
+//! `HistoryQuery`. An event is a record. In a deletion, the version, create revision and lease are zero and the value is empty. If the
+//! next record has the flag `PREV_KV`, it holds the version that the event replaced.
 
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::peek;
-pub use super::peek::{Bounds, write_put, write_range};
-pub use super::records::{BEFORE, Found, Group, RECORD, Record};
+use super::fast_path;
+pub use super::fast_path::{RangeParams, write_put, write_range};
+pub use super::records::{EventGroup, PREV_KV, RECORD_HEADER_BYTES, RangeResult, Record};
 
 /// The only kind of command that clients may encode themselves. Payload: a `Write`.
 pub const WRITE: u8 = 1;
 /// Ends a lease whose timer has expired on the leader. Payload: lease u64. From feature level 2 on, the time of the last renewal
 /// follows as a u64, and the command has no effect if the lease was renewed since.
 pub const EXPIRE: u8 = 2;
-/// Frees a slice of the compacted history. No payload.
-pub const SLICE: u8 = 3;
-/// Sets the budget of the history. Payload: bytes u64.
-pub const BUDGET: u8 = 4;
+/// Frees a bounded part of the compacted history. No payload.
+pub const COMPACT_STEP: u8 = 3;
+/// Sets the size limit of the history. Payload: bytes u64.
+pub const SET_BUDGET: u8 = 4;
 /// Renews leases. Payload: pairs of lease u64 and user u64. Reply body: for each lease a u64 with its TTL in seconds, 0 if it
 /// does not exist, or `DENIED` if the user may not renew it.
 pub const RENEW: u8 = 5;
 pub const DENIED: u64 = u64::MAX;
-/// Users, roles and permissions. Payload: an `Act`.
+/// Users, roles and permissions. Payload: an `AuthOp`.
 pub const AUTH: u8 = 6;
-/// Alarms, allowance and downgrades. Payload: a `Maintain`.
+/// Alarms, the storage policy and downgrades. Payload: a `MaintenanceOp`.
 pub const MAINTAIN: u8 = 7;
-/// A transaction that is a single guarded put. Needs feature level 2. Payload: a `Guarded`. Replies as for `WRITE`.
+/// A transaction that is a single guarded put. Needs feature level 2. Payload: a `GuardedPut`. Replies as for `WRITE`.
 pub const UPDATE: u8 = 8;
 
-/// The first byte of a query for a picture of all keys. If a `Query::Range` follows, the user needs read permission for that
-/// range; otherwise the user must be root. The answer is a picture instead of bytes.
-pub const PICTURE: u8 = 0xf1;
+/// The first byte of a query whose response is a read view of all keys instead of bytes. If a `Query::Range` follows, the user
+/// needs read permission for that range. Otherwise the user must be root.
+pub const READ_VIEW: u8 = 0xf1;
 
-/// Returns what follows `PICTURE`, if the query asks for a picture. An ordinary query begins with its key, which may begin with the
+/// Returns what follows `READ_VIEW`, if the query asks for a picture. An ordinary query begins with its key, which may begin with the
 /// same byte. Such a query is invalid without that byte.
 #[inline]
-pub fn strip_picture(query: &[u8]) -> Option<&[u8]> {
-    query.strip_prefix(&[PICTURE]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())
+pub fn strip_view_prefix(query: &[u8]) -> Option<&[u8]> {
+    query.strip_prefix(&[READ_VIEW]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())
 }
 
 /// The maximum length of a key.
@@ -80,7 +80,7 @@ pub const TXN_STEPS_MAX: usize = 2048;
 /// The maximum size of one revision's events that are pushed to watchers.
 pub const GROUP_BYTES: usize = 1 << 20;
 /// The event count of a group whose events were omitted.
-pub const EVENTS_UNTOLD: u32 = u32::MAX;
+pub const EVENTS_OMITTED: u32 = u32::MAX;
 /// The maximum TTL of a lease, in seconds.
 pub const TTL_S_MAX: u64 = 9_000_000_000;
 /// The minimum TTL of a lease. A shorter one is raised to this.
@@ -89,7 +89,7 @@ pub const TTL_S_MIN: u64 = 2;
 /// Flags of `Put`, `Delete` and `Range`.
 pub mod flag {
     /// Return the previous records.
-    pub const BEFORE: u16 = 1;
+    pub const PREV_KV: u16 = 1;
     /// Keep the old value; the key must exist.
     pub const KEEP_VALUE: u16 = 2;
     /// Keep the old lease; the key must exist.
@@ -149,7 +149,7 @@ pub struct PutRef<'a> {
 }
 
 impl ArchivedPut {
-    pub fn lying(&self) -> PutRef<'_> {
+    pub fn as_put_ref(&self) -> PutRef<'_> {
         let (lease, flags) = (self.lease.to_native(), self.flags.to_native());
         PutRef { key: &self.key, value: &self.value, lease, flags }
     }
@@ -181,8 +181,8 @@ pub struct Range {
 impl ArchivedRange {
     /// Whether this reads the current version of a single key, without options.
     pub fn is_get(&self) -> bool {
-        let as_it_is = self.revision == 0 && self.limit == 0 && self.flags == 0;
-        self.end.is_empty() && self.sort == ArchivedSort::Key && as_it_is && !self.filters()
+        let has_no_options = self.revision == 0 && self.limit == 0 && self.flags == 0;
+        self.end.is_empty() && self.sort == ArchivedSort::Key && has_no_options && !self.has_filters()
     }
 }
 
@@ -226,13 +226,13 @@ pub enum Step {
 pub struct Compare {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
-    pub must_be: Must,
+    pub op: CompareOp,
     pub target: Target,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[rkyv(derive(Clone, Copy, PartialEq, Eq))]
-pub enum Must {
+pub enum CompareOp {
     Equal,
     Greater,
     Less,
@@ -258,14 +258,14 @@ pub struct Grant {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum Query {
     Range(Range),
-    History(History),
+    HistoryQuery(HistoryQuery),
     /// A lease and, with `keys`, the keys attached to it from `from` on.
     Lease {
         lease: u64,
         keys: bool,
         from: Vec<u8>,
     },
-    /// Leases above `after`.
+    /// Lists the leases whose ids are greater than `after`.
     Leases {
         after: u64,
     },
@@ -274,14 +274,14 @@ pub enum Query {
 
 /// Events of a range since a revision, for watchers that are behind.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-pub struct History {
+pub struct HistoryQuery {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
-    /// The first wanted revision, or 0 for the next one. A revision is split only if it has more events than one turn may visit.
-    /// `sub` is then the number of its events to skip.
+    /// The first revision to return, or 0 for the next one. A revision is split only if it has more events than one turn may
+    /// visit. `sub_revision` is then the number of its events to skip.
     pub revision: u64,
-    pub sub: u32,
-    /// `BEFORE` or 0.
+    pub sub_revision: u32,
+    /// `PREV_KV` or 0.
     pub flags: u16,
 }
 
@@ -296,11 +296,11 @@ impl Write {
 
     /// Validates an archive. Returns `None` if it is invalid.
     pub fn open(payload: &[u8]) -> Option<&ArchivedWrite> {
-        peek::plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
+        fast_path::access_plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
     }
 }
 
-impl History {
+impl HistoryQuery {
     pub fn encode(&self) -> Vec<u8> {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
     }
@@ -320,31 +320,32 @@ impl Query {
 
     /// Validates an archive. Returns `None` if it is invalid.
     pub fn open(query: &[u8]) -> Option<&ArchivedQuery> {
-        peek::plain_range(query).or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
+        fast_path::access_plain_range(query).or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
     }
 }
 
-/// The number of replies needed to refuse this command for lack of space, or 0 if the command adds no data.
-pub fn adds(kind: u8, payload: &[u8]) -> u32 {
+/// The number of replies needed to reject this command for lack of space, or 0 if the command adds no data.
+pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     if kind == UPDATE {
         return 1;
     }
     let Some(write) = Write::open(payload).filter(|_| kind == WRITE) else { return 0 };
-    let puts = |steps: &[ArchivedStep]| steps.iter().any(|step| matches!(step, ArchivedStep::Put(_)));
-    let adds = |op: &ArchivedOp| match op {
+    let has_put = |steps: &[ArchivedStep]| steps.iter().any(|step| matches!(step, ArchivedStep::Put(_)));
+    let adds_data = |op: &ArchivedOp| match op {
         ArchivedOp::Put(_) | ArchivedOp::Grant(_) => true,
-        ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| puts(&node.then) || puts(&node.otherwise)),
+        ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| has_put(&node.then) || has_put(&node.otherwise)),
         ArchivedOp::Delete(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => false,
     };
-    if write.ops.iter().any(adds) { write.ops.len() as u32 } else { 0 }
+    if write.ops.iter().any(adds_data) { write.ops.len() as u32 } else { 0 }
 }
 
-/// Whether `key` lies in the range that `from` and `end` stand for.
-pub fn within(key: &[u8], from: &[u8], end: &[u8]) -> bool {
+/// Whether `key` is in the range from `start` to `end`. As in etcd, an empty `end` selects only `start`, and a single zero byte
+/// means no upper bound.
+pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
-        [] => key == from,
-        [0] => key >= from,
-        _ => key >= from && key < end,
+        [] => key == start,
+        [0] => key >= start,
+        _ => key >= start && key < end,
     }
 }
 
@@ -381,24 +382,24 @@ mod tests {
         let bytes = write.encode();
         for shift in 0..16 {
             let shifted = [vec![0; shift], bytes.clone()].concat();
-            let opened = Write::open(&shifted[shift..]).unwrap();
-            assert!(opened.check().is_ok());
-            let ArchivedOp::Put(put) = &opened.ops[0] else { panic!("another operation") };
+            let archived = Write::open(&shifted[shift..]).unwrap();
+            assert!(archived.check().is_ok());
+            let ArchivedOp::Put(put) = &archived.ops[0] else { panic!("another operation") };
             assert_eq!(
                 (put.key.as_slice(), put.value.as_slice(), put.lease.to_native()),
                 (&b"k"[..], &b"v"[..], 3)
             );
         }
-        for cut in 0..bytes.len() {
-            if let Some(opened) = Write::open(&bytes[..cut]) {
-                let _ = opened.check();
+        for len in 0..bytes.len() {
+            if let Some(archived) = Write::open(&bytes[..len]) {
+                let _ = archived.check();
             }
         }
-        for at in 0..bytes.len() {
-            let mut bent = bytes.clone();
-            bent[at] ^= 0x80;
-            if let Some(opened) = Write::open(&bent) {
-                let _ = opened.check();
+        for offset in 0..bytes.len() {
+            let mut corrupted = bytes.clone();
+            corrupted[offset] ^= 0x80;
+            if let Some(archived) = Write::open(&corrupted) {
+                let _ = archived.check();
             }
         }
     }
@@ -408,22 +409,25 @@ mod tests {
         assert_eq!(check(vec![node(vec![put("a"), put("b")], vec![put("a")])]), Ok(()));
         assert_eq!(check(vec![node(vec![put("a"), put("a")], vec![])]), Err(Status::DuplicateKey));
         assert_eq!(check(vec![node(vec![put("b"), delete("a", "c")], vec![])]), Err(Status::DuplicateKey));
-        let endless = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
-        assert_eq!((check(endless.clone()), check_for_etcd(endless)), (Err(Status::DuplicateKey), Ok(())));
+        let unbounded = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
+        assert_eq!(
+            (check(unbounded.clone()), check_for_etcd(unbounded)),
+            (Err(Status::DuplicateKey), Ok(()))
+        );
         assert_eq!(check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]), Ok(()));
         // Both branches of a nested node may put the same key, but not one that the outer branch puts.
         let inner = node(vec![put("x")], vec![put("x")]);
         assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner.clone()]), Ok(()));
-        let clash = vec![node(vec![Step::Node(1), put("x")], vec![]), inner];
-        assert_eq!(check(clash), Err(Status::DuplicateKey));
+        let conflicting = vec![node(vec![Step::Node(1), put("x")], vec![]), inner];
+        assert_eq!(check(conflicting), Err(Status::DuplicateKey));
         // etcd lets a nested transaction delete a key that an earlier one has put, but not the reverse.
         let (puts, deletes) = (node(vec![put("x")], vec![]), node(vec![delete("x", "")], vec![]));
-        let both = |first: &Node, second: &Node| {
+        let nest_both = |first: &Node, second: &Node| {
             vec![node(vec![Step::Node(1), Step::Node(2)], vec![]), first.clone(), second.clone()]
         };
-        assert_eq!(check(both(&puts, &deletes)), Err(Status::DuplicateKey));
-        assert_eq!(check_for_etcd(both(&puts, &deletes)), Ok(()));
-        assert_eq!(check_for_etcd(both(&deletes, &puts)), Err(Status::DuplicateKey));
+        assert_eq!(check(nest_both(&puts, &deletes)), Err(Status::DuplicateKey));
+        assert_eq!(check_for_etcd(nest_both(&puts, &deletes)), Ok(()));
+        assert_eq!(check_for_etcd(nest_both(&deletes, &puts)), Err(Status::DuplicateKey));
     }
 
     #[test]
@@ -432,16 +436,16 @@ mod tests {
         assert_eq!(check(vec![node(vec![Step::Node(0)], vec![])]), Err(Status::Malformed));
         assert_eq!(check(vec![node(vec![Step::Node(9)], vec![])]), Err(Status::Malformed));
         assert_eq!(check(vec![node(vec![], vec![]), node(vec![], vec![])]), Err(Status::Malformed));
-        let wide: Vec<Step> = (0..129).map(|n| put(&n.to_string())).collect();
-        assert_eq!(check(vec![node(wide[..128].to_vec(), vec![])]), Ok(()));
-        assert_eq!(check(vec![node(wide, vec![])]), Err(Status::TooManyOps));
+        let steps: Vec<Step> = (0..129).map(|n| put(&n.to_string())).collect();
+        assert_eq!(check(vec![node(steps[..128].to_vec(), vec![])]), Ok(()));
+        assert_eq!(check(vec![node(steps, vec![])]), Err(Status::TooManyOps));
         assert_eq!(check(vec![node(vec![put("")], vec![])]), Err(Status::KeyLength));
     }
 
     /// Regression: checking the keys of a 0.9 MB request with 20,000 nested puts took half a second on every node.
     #[test]
     fn the_largest_transaction_is_checked_quickly() {
-        let many = |count: usize| {
+        let txn_with_puts = |count: usize| {
             let mut nodes = vec![node(vec![], vec![])];
             for first in (0..count).step_by(60) {
                 let next = Step::Node(nodes.len() as u32);
@@ -451,7 +455,7 @@ mod tests {
             }
             nodes
         };
-        assert_eq!(check(many(1_980)), Ok(()));
-        assert_eq!(check(many(2_040)), Err(Status::TooManyOps));
+        assert_eq!(check(txn_with_puts(1_980)), Ok(()));
+        assert_eq!(check(txn_with_puts(2_040)), Err(Status::TooManyOps));
     }
 }

@@ -1,12 +1,12 @@
 //! The header that all replies of the native protocol share.
 //!
 //! ```text
-//! 0 status u16 | 2 flags u16 | 4 length u32: of the body | 8 revision u64: the realm's, when it answered
+//! 0 status u16 | 2 flags u16 | 4 body length u32 | 8 revision u64: the realm's revision at the time of the reply
 //! ```
-//! All numbers are little-endian; the body follows. A refusal has no body, except that `Moved` may repeat the request.
+//! All numbers are little-endian, and the body follows. An error reply has no body, except that `Moved` may repeat the request.
 
 /// Bytes before the body.
-pub const HEAD: usize = 16;
+pub const HEADER_BYTES: usize = 16;
 
 /// The result of a request. The numbers are part of the wire format and must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -17,7 +17,7 @@ pub enum Status {
     #[error("the request does not parse")]
     Malformed = 1,
     #[error("the session has expired or never was; open another")]
-    SessionGone = 2,
+    SessionExpired = 2,
     #[error("the session has moved past this request: it was answered long ago")]
     Stale = 3,
     #[error("the request was executed; its result was too large to be kept for a repetition")]
@@ -29,9 +29,9 @@ pub enum Status {
     #[error("the key was not found")]
     KeyNotFound = 17,
     #[error("a value is given where the old one is to be kept")]
-    ValueGiven = 18,
+    ValueProvided = 18,
     #[error("a lease is given where the old one is to be kept")]
-    LeaseGiven = 19,
+    LeaseProvided = 19,
     #[error("a transaction has at most 128 operations on a level, and 2,048 on all")]
     TooManyOps = 20,
     #[error("a transaction changes the same key twice")]
@@ -47,7 +47,7 @@ pub enum Status {
     #[error("the lease exists already")]
     LeaseExists = 26,
     #[error("the lease's time to live is too large")]
-    LeaseTooLong = 27,
+    LeaseTtlTooLarge = 27,
     #[error("a range within a transaction spans too many records; read it outside")]
     RangeTooLarge = 28,
     #[error(
@@ -62,7 +62,7 @@ pub enum Status {
     #[error("this user may not do that")]
     Denied = 32,
     #[error("authentication is off")]
-    AuthOff = 33,
+    AuthNotEnabled = 33,
     #[error("the user is unknown or the password wrong")]
     AuthFailed = 34,
     #[error("authentication would be of no use after that")]
@@ -109,14 +109,14 @@ impl Status {
         const ALL: [Status; 42] = [
             Ok,
             Malformed,
-            SessionGone,
+            SessionExpired,
             Stale,
             ResultLost,
             TooManySessions,
             KeyLength,
             KeyNotFound,
-            ValueGiven,
-            LeaseGiven,
+            ValueProvided,
+            LeaseProvided,
             TooManyOps,
             DuplicateKey,
             Compacted,
@@ -124,13 +124,13 @@ impl Status {
             NoSpace,
             LeaseNotFound,
             LeaseExists,
-            LeaseTooLong,
+            LeaseTtlTooLarge,
             RangeTooLarge,
             DiskFull,
             UserEmpty,
             BadToken,
             Denied,
-            AuthOff,
+            AuthNotEnabled,
             AuthFailed,
             BadAuth,
             NoRootUser,
@@ -165,19 +165,19 @@ pub struct Reply<'a> {
 
 impl<'a> Reply<'a> {
     /// Takes one reply off the front of `input`. Returns `None` if it is incomplete or invalid.
-    pub fn take(input: &mut &'a [u8]) -> Option<Reply<'a>> {
-        let (head, rest) = input.split_first_chunk::<HEAD>()?;
-        let status = Status::from_code(u16::from_le_bytes([head[0], head[1]]))?;
-        let length = u32::from_le_bytes(head[4..8].try_into().ok()?) as usize;
+    pub fn decode(input: &mut &'a [u8]) -> Option<Reply<'a>> {
+        let (header, rest) = input.split_first_chunk::<HEADER_BYTES>()?;
+        let status = Status::from_code(u16::from_le_bytes([header[0], header[1]]))?;
+        let length = u32::from_le_bytes(header[4..8].try_into().ok()?) as usize;
         let (body, rest) = rest.split_at_checked(length)?;
         *input = rest;
-        let revision = u64::from_le_bytes(head[8..16].try_into().ok()?);
-        Some(Reply { status, flags: u16::from_le_bytes([head[2], head[3]]), revision, body })
+        let revision = u64::from_le_bytes(header[8..16].try_into().ok()?);
+        Some(Reply { status, flags: u16::from_le_bytes([header[2], header[3]]), revision, body })
     }
 }
 
 /// Appends a reply without a body.
-pub fn bare(out: &mut Vec<u8>, status: Status, revision: u64) {
+pub fn write_status(out: &mut Vec<u8>, status: Status, revision: u64) {
     let start = begin(out);
     finish(out, start, status, 0, revision);
 }
@@ -185,17 +185,17 @@ pub fn bare(out: &mut Vec<u8>, status: Status, revision: u64) {
 /// Reserves space for a header. Append the body, then pass the returned offset to `finish`.
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = out.len();
-    out.extend_from_slice(&[0; HEAD]);
+    out.extend_from_slice(&[0; HEADER_BYTES]);
     start
 }
 
 pub fn finish(out: &mut [u8], start: usize, status: Status, flags: u16, revision: u64) {
-    let length = (out.len() - start - HEAD) as u32;
-    let head = &mut out[start..start + HEAD];
-    head[0..2].copy_from_slice(&(status as u16).to_le_bytes());
-    head[2..4].copy_from_slice(&flags.to_le_bytes());
-    head[4..8].copy_from_slice(&length.to_le_bytes());
-    head[8..16].copy_from_slice(&revision.to_le_bytes());
+    let length = (out.len() - start - HEADER_BYTES) as u32;
+    let header = &mut out[start..start + HEADER_BYTES];
+    header[0..2].copy_from_slice(&(status as u16).to_le_bytes());
+    header[2..4].copy_from_slice(&flags.to_le_bytes());
+    header[4..8].copy_from_slice(&length.to_le_bytes());
+    header[8..16].copy_from_slice(&revision.to_le_bytes());
 }
 
 #[cfg(test)]
@@ -208,18 +208,18 @@ mod tests {
         let start = begin(&mut out);
         out.extend_from_slice(b"body");
         finish(&mut out, start, Status::NoSpace, 3, 77);
-        bare(&mut out, Status::Ok, 78);
+        write_status(&mut out, Status::Ok, 78);
         let mut rest = &out[5..];
-        let first = Reply::take(&mut rest).unwrap();
+        let first = Reply::decode(&mut rest).unwrap();
         assert_eq!(first, Reply { status: Status::NoSpace, flags: 3, revision: 77, body: b"body" });
-        assert_eq!(Reply::take(&mut rest).unwrap().revision, 78);
-        assert!(Reply::take(&mut rest).is_none());
+        assert_eq!(Reply::decode(&mut rest).unwrap().revision, 78);
+        assert!(Reply::decode(&mut rest).is_none());
     }
 
     #[test]
     fn every_status_code_round_trips() {
-        let known = (0..100).filter_map(Status::from_code).count();
-        assert_eq!(known, 42, "a status is missing in from_code's list");
+        let count = (0..100).filter_map(Status::from_code).count();
+        assert_eq!(count, 42, "a status is missing in from_code's list");
         assert_eq!(
             Status::from_code(Status::PermissionNotGranted as u16),
             Some(Status::PermissionNotGranted)

@@ -1,30 +1,30 @@
-//! Native frames: a fixed head, then a body. All numbers are little-endian.
+//! The frames of the native protocol, each a fixed header followed by a body. All numbers are little-endian.
 //!
 //! ```text
 //! 0 length u32 (of the body) | 4 version u8 | 5 kind u8 | 6 flags u16 | 8 request u64 | 16 body
 //! ```
 //!
-//! | `Ask` | body | answered with |
+//! | `RequestKind` | body | response |
 //! |---|---|---|
 //! | `Hello` | `Hello` | `Welcome` |
 //! | `Write` | `ops::Write`, an archive | `Reply`: one reply for each operation |
 //! | `Read`, `ReadLocal` | `ops::Query`, an archive | `Reply` |
-//! | `OpenSession` | `Open` | `Reply` with the session's id |
+//! | `OpenSession` | `OpenSession` | `Reply` with the session's id |
 //! | `CloseSession` | session u64 | `Reply` |
-//! | `Watch` | `ops::History`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
-//! | `CancelWatch` | request number of the `Watch`, u64 | `WatchEnded` under that number |
+//! | `Watch` | `ops::HistoryQuery`, an archive; revision 0: from now on | `Reply` without a body, then `Event`s |
+//! | `CancelWatch` | request id of the `Watch`, u64 | `WatchEnded` with that id |
 //! | `KeepAlive` | lease u64 | `Reply` to a query for that lease |
 //! | `Ping` | anything | `Pong` |
 //!
-//! The server may answer any request with `Error`. The client gives each request a number below `REQUEST_MAX`, and the reply
-//! repeats it. Replies come in any order: a read does not wait for an earlier write. Within an exactly-once session, writes have
-//! consecutive numbers starting at 1 or above, and a retried write keeps its number. Other requests must use other numbers.
+//! The server may respond to any request with `Error`. The client gives each request an id below `REQUEST_MAX`, which the reply
+//! repeats. Replies arrive in any order, so a read does not wait for an earlier write. Within an exactly-once session, writes
+//! have consecutive ids starting at 1 or above, and a retried write keeps its id. Other requests must use other ids.
 
-/// The length of the head in bytes.
-pub const HEAD: usize = 16;
+/// The length of a frame header.
+pub const HEADER_BYTES: usize = 16;
 
-/// The offset of the kind in the head.
-pub const KIND: usize = 5;
+/// The offset of the kind in the header.
+pub const KIND_OFFSET: usize = 5;
 
 /// The protocol version.
 pub const VERSION: u8 = 1;
@@ -32,20 +32,20 @@ pub const VERSION: u8 = 1;
 /// The maximum length of a body. With its envelope, such a body fits into one batch of the log.
 pub const BODY_MAX: u32 = (1 << 20) - 1024;
 
-/// Request numbers are below this.
+/// The exclusive upper bound of request ids.
 pub const REQUEST_MAX: u64 = 1 << 62;
 
 /// The kinds of frames that a client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Ask {
+pub enum RequestKind {
     /// The first frame of every connection.
     Hello = 1,
     /// Operations for the log. The body, verbatim, is the command's payload.
     Write = 2,
-    /// A query, answered after a quorum check.
+    /// A linearizable query, served after a quorum check.
     Read = 3,
-    /// A query, answered from this node's state, which may lag.
+    /// A query served from this node's state, which may be stale.
     ReadLocal = 4,
     /// Opens an exactly-once session through the log; the connection's writes belong to it from the reply on.
     OpenSession = 5,
@@ -56,72 +56,72 @@ pub enum Ask {
     CancelWatch = 8,
     /// Renews a lease.
     KeepAlive = 9,
-    /// Answered at once, by this node alone.
+    /// A liveness check, to which the node responds immediately without contacting its peers.
     Ping = 10,
 }
 
 /// The kinds of frames that a server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Say {
+pub enum ResponseKind {
     Welcome = 64,
     /// The realm's replies, verbatim: see `reply`.
     Reply = 65,
-    /// `code u16 | text`: the request was not carried out, unless the code is `Fault::Unknown`. Codes below
-    /// `FAULTS` are those of `reply::Status`.
+    /// `code u16 | text`: the request was not carried out, unless the code is `ErrorCode::UnknownOutcome`. Codes below
+    /// `ERROR_CODE_BASE` are those of `reply::Status`.
     Error = 66,
-    /// Events of the watch that `request` opened: groups of `ops`.
+    /// Events of the watch that `request_id` opened, encoded as `ops::EventGroup`s.
     Event = 67,
-    /// The watch that `request` opened has ended: `code u16 | zero u16 | zero u32 | revision u64`. Events below
-    /// the revision have been sent; a new watch may go on from it. Code 0: it was cancelled.
+    /// The watch that `request_id` opened has ended: `code u16 | zero u16 | zero u32 | revision u64`. All events below the
+    /// revision have been sent, so a new watch can resume from it. Code 0 means that the watch was cancelled.
     WatchEnded = 68,
     Pong = 69,
-    /// Lease u64: this connection kept it alive, and it is gone or being expired.
-    LeaseGone = 70,
+    /// A lease that this connection kept alive has ended or is expiring. Body: lease u64.
+    LeaseExpired = 70,
 }
 
 /// The first error code of the door. Lower codes belong to the realm.
-pub const FAULTS: u16 = 1024;
+pub const ERROR_CODE_BASE: u16 = 1024;
 
 /// Why the door failed a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[repr(u16)]
-pub enum Fault {
+pub enum ErrorCode {
     #[error("the frame is no such request as its kind says")]
-    Malformed = FAULTS,
+    Malformed = ERROR_CODE_BASE,
     #[error("this server knows no such kind of request; a newer one may")]
-    UnknownKind = FAULTS + 1,
+    UnknownKind = ERROR_CODE_BASE + 1,
     #[error("it may or may not have been carried out; send it again in its session, or look")]
-    Unknown = FAULTS + 2,
+    UnknownOutcome = ERROR_CODE_BASE + 2,
     #[error("no quorum confirmed the read in time; ask again")]
-    Unconfirmed = FAULTS + 3,
+    Unconfirmed = ERROR_CODE_BASE + 3,
     #[error("too many watches on this connection or server; cancel some")]
-    TooManyWatches = FAULTS + 4,
+    TooManyWatches = ERROR_CODE_BASE + 4,
     /// Only servers up to 0.2.0 send this.
     #[error("the watch's events were not read fast enough; open it again from the revision given")]
-    WatchTooSlow = FAULTS + 5,
+    WatchTooSlow = ERROR_CODE_BASE + 5,
     #[error("the request's number is taken by a watch, or out of range")]
-    Number = FAULTS + 6,
+    BadRequestId = ERROR_CODE_BASE + 6,
     #[error("this connection has no such session")]
-    NoSession = FAULTS + 7,
+    NoSession = ERROR_CODE_BASE + 7,
     #[error(
         "this server's state is older than what the client has seen; ask with a quorum check, or another server"
     )]
-    Behind = FAULTS + 8,
+    ServerBehind = ERROR_CODE_BASE + 8,
     #[error(
         "this address has as many connections as it may; close some, or raise --native-per-address of the server"
     )]
-    TooManyConnections = FAULTS + 9,
+    TooManyConnections = ERROR_CODE_BASE + 9,
 }
 
-/// A frame's head.
+/// A frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct Header {
     /// The length of the body.
     pub length: u32,
     pub kind: u8,
     pub flags: u16,
-    pub request: u64,
+    pub request_id: u64,
 }
 
 /// The first frame of a client.
@@ -135,8 +135,8 @@ pub struct Hello {
     pub session: u64,
     /// The session's time to live, as the server granted it.
     pub ttl_ms: u32,
-    /// The highest revision that this client has seen. The server does not answer local reads from an older state.
-    pub seen: u64,
+    /// The highest revision that this client has seen. The server does not serve local reads from an older state.
+    pub last_seen_revision: u64,
 }
 
 /// The server's response to `Hello`.
@@ -146,13 +146,13 @@ pub struct Hello {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// The longest body that this server takes.
+    /// The maximum body length that this server accepts.
     pub body_max: u32,
 }
 
-/// An invalid head. The connection must close, because the start of the next frame is unknown.
+/// An invalid header. The connection must close, because the start of the next frame is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum FrameError {
     #[error("frame version {0}, this build speaks {VERSION}")]
     Version(u8),
     #[error("frame body of {length} bytes, at most {max} are taken; split the batch")]
@@ -161,47 +161,47 @@ pub enum Malformed {
 
 /// The result of parsing the start of a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Front<'a> {
-    Frame(Head, &'a [u8]),
+pub enum ParseResult<'a> {
+    Frame(Header, &'a [u8]),
     /// The frame is incomplete. It needs at least this many bytes in total.
-    Need(usize),
+    Incomplete(usize),
 }
 
 const MAGIC: [u8; 8] = *b"quorate\0";
 
-impl Ask {
-    pub fn from_byte(byte: u8) -> Option<Ask> {
-        use Ask::*;
-        const ALL: [Ask; 10] =
+impl RequestKind {
+    pub fn from_byte(byte: u8) -> Option<RequestKind> {
+        use RequestKind::*;
+        const ALL: [RequestKind; 10] =
             [Hello, Write, Read, ReadLocal, OpenSession, CloseSession, Watch, CancelWatch, KeepAlive, Ping];
         ALL.get(usize::from(byte).checked_sub(1)?).copied()
     }
 }
 
-impl Say {
-    pub fn from_byte(byte: u8) -> Option<Say> {
-        use Say::*;
-        const ALL: [Say; 7] = [Welcome, Reply, Error, Event, WatchEnded, Pong, LeaseGone];
+impl ResponseKind {
+    pub fn from_byte(byte: u8) -> Option<ResponseKind> {
+        use ResponseKind::*;
+        const ALL: [ResponseKind; 7] = [Welcome, Reply, Error, Event, WatchEnded, Pong, LeaseExpired];
         ALL.get(usize::from(byte).checked_sub(64)?).copied()
     }
 }
 
-impl Fault {
-    pub fn from_code(code: u16) -> Option<Fault> {
-        use Fault::*;
-        const ALL: [Fault; 10] = [
+impl ErrorCode {
+    pub fn from_code(code: u16) -> Option<ErrorCode> {
+        use ErrorCode::*;
+        const ALL: [ErrorCode; 10] = [
             Malformed,
             UnknownKind,
-            Unknown,
+            UnknownOutcome,
             Unconfirmed,
             TooManyWatches,
             WatchTooSlow,
-            Number,
+            BadRequestId,
             NoSession,
-            Behind,
+            ServerBehind,
             TooManyConnections,
         ];
-        ALL.get(usize::from(code.checked_sub(FAULTS)?)).copied()
+        ALL.get(usize::from(code.checked_sub(ERROR_CODE_BASE)?)).copied()
     }
 }
 
@@ -211,7 +211,7 @@ impl Hello {
         body[..8].copy_from_slice(&MAGIC);
         body[8..16].copy_from_slice(&self.session.to_le_bytes());
         body[16..20].copy_from_slice(&self.ttl_ms.to_le_bytes());
-        body[24..].copy_from_slice(&self.seen.to_le_bytes());
+        body[24..].copy_from_slice(&self.last_seen_revision.to_le_bytes());
         body
     }
 
@@ -220,7 +220,7 @@ impl Hello {
         let body = body.first_chunk::<32>().filter(|body| body[..8] == MAGIC)?;
         let session = u64::from_le_bytes(body[8..16].try_into().ok()?);
         let ttl_ms = u32::from_le_bytes(body[16..20].try_into().ok()?);
-        Some(Hello { session, ttl_ms, seen: u64::from_le_bytes(body[24..].try_into().ok()?) })
+        Some(Hello { session, ttl_ms, last_seen_revision: u64::from_le_bytes(body[24..].try_into().ok()?) })
     }
 }
 
@@ -237,64 +237,66 @@ impl Welcome {
     }
 }
 
-impl Head {
-    pub fn encode(&self) -> [u8; HEAD] {
-        let mut head = [0; HEAD];
-        head[..4].copy_from_slice(&self.length.to_le_bytes());
-        head[4] = VERSION;
-        head[5] = self.kind;
-        head[6..8].copy_from_slice(&self.flags.to_le_bytes());
-        head[8..].copy_from_slice(&self.request.to_le_bytes());
-        head
+impl Header {
+    pub fn encode(&self) -> [u8; HEADER_BYTES] {
+        let mut header = [0; HEADER_BYTES];
+        header[..4].copy_from_slice(&self.length.to_le_bytes());
+        header[4] = VERSION;
+        header[5] = self.kind;
+        header[6..8].copy_from_slice(&self.flags.to_le_bytes());
+        header[8..].copy_from_slice(&self.request_id.to_le_bytes());
+        header
     }
 
-    fn decode(head: &[u8; HEAD], max: u32) -> Result<Head, Malformed> {
-        let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
-        if head[4] != VERSION {
-            return Err(Malformed::Version(head[4]));
+    fn decode(header: &[u8; HEADER_BYTES], max: u32) -> Result<Header, FrameError> {
+        let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+        if header[4] != VERSION {
+            return Err(FrameError::Version(header[4]));
         }
         if length > max {
-            return Err(Malformed::TooLong { length, max }); // Judged before anything is allocated.
+            return Err(FrameError::TooLong { length, max }); // Checked before anything is allocated.
         }
-        let mut request = [0; 8];
-        request.copy_from_slice(&head[8..]);
-        Ok(Head {
+        let mut request_id = [0; 8];
+        request_id.copy_from_slice(&header[8..]);
+        Ok(Header {
             length,
-            kind: head[5],
-            flags: u16::from_le_bytes([head[6], head[7]]),
-            request: u64::from_le_bytes(request),
+            kind: header[5],
+            flags: u16::from_le_bytes([header[6], header[7]]),
+            request_id: u64::from_le_bytes(request_id),
         })
     }
 }
 
 /// Removes one frame from the start of the input. After an error, the caller must close the connection.
-pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<Front<'a>, Malformed> {
-    let Some((head, rest)) = input.split_first_chunk::<HEAD>() else { return Ok(Front::Need(HEAD)) };
-    let head = Head::decode(head, max)?;
-    let Some((body, tail)) = rest.split_at_checked(head.length as usize) else {
-        return Ok(Front::Need(HEAD + head.length as usize));
+pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<ParseResult<'a>, FrameError> {
+    let Some((header, rest)) = input.split_first_chunk::<HEADER_BYTES>() else {
+        return Ok(ParseResult::Incomplete(HEADER_BYTES));
+    };
+    let header = Header::decode(header, max)?;
+    let Some((body, tail)) = rest.split_at_checked(header.length as usize) else {
+        return Ok(ParseResult::Incomplete(HEADER_BYTES + header.length as usize));
     };
     *input = tail;
-    Ok(Front::Frame(head, body))
+    Ok(ParseResult::Frame(header, body))
 }
 
 /// Appends a frame.
-pub fn put_frame(out: &mut Vec<u8>, kind: u8, request: u64, body: &[u8]) {
-    out.extend_from_slice(&Head { length: body.len() as u32, kind, flags: 0, request }.encode());
+pub fn put_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, body: &[u8]) {
+    out.extend_from_slice(&Header { length: body.len() as u32, kind, flags: 0, request_id }.encode());
     out.extend_from_slice(body);
 }
 
 /// Appends a frame whose body `write` appends.
-pub fn put_frame_with(out: &mut Vec<u8>, kind: u8, request: u64, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_frame_with(out: &mut Vec<u8>, kind: u8, request_id: u64, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&Head { length: 0, kind, flags: 0, request }.encode());
+    out.extend_from_slice(&Header { length: 0, kind, flags: 0, request_id }.encode());
     write(out);
-    let length = (out.len() - start - HEAD) as u32;
+    let length = (out.len() - start - HEADER_BYTES) as u32;
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
 /// Decodes a body that consists of one number.
-pub fn number(body: &[u8]) -> Option<u64> {
+pub fn decode_u64(body: &[u8]) -> Option<u64> {
     body.try_into().ok().map(u64::from_le_bytes)
 }
 
@@ -303,34 +305,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_round_trip_and_bad_heads_are_refused() {
+    fn frames_round_trip_and_bad_headers_are_rejected() {
         let mut out = Vec::new();
-        put_frame(&mut out, Ask::Write as u8, 7, b"abc");
-        put_frame_with(&mut out, Ask::Ping as u8, 8, |_| {});
+        put_frame(&mut out, RequestKind::Write as u8, 7, b"abc");
+        put_frame_with(&mut out, RequestKind::Ping as u8, 8, |_| {});
         let mut rest = &out[..];
-        let Ok(Front::Frame(head, body)) = take_frame(&mut rest, 3) else { panic!("no frame") };
-        assert_eq!((head.kind, head.request, body), (2, 7, &b"abc"[..]));
-        assert!(matches!(take_frame(&mut rest, 0), Ok(Front::Frame(Head { kind: 10, .. }, []))));
-        assert_eq!(take_frame(&mut &out[..15], 3), Ok(Front::Need(16)));
-        assert_eq!(take_frame(&mut &out[..16], 3), Ok(Front::Need(19)));
-        assert_eq!(take_frame(&mut &out[..16], 2), Err(Malformed::TooLong { length: 3, max: 2 }));
+        let Ok(ParseResult::Frame(header, body)) = take_frame(&mut rest, 3) else { panic!("no frame") };
+        assert_eq!((header.kind, header.request_id, body), (2, 7, &b"abc"[..]));
+        assert!(matches!(take_frame(&mut rest, 0), Ok(ParseResult::Frame(Header { kind: 10, .. }, []))));
+        assert_eq!(take_frame(&mut &out[..15], 3), Ok(ParseResult::Incomplete(16)));
+        assert_eq!(take_frame(&mut &out[..16], 3), Ok(ParseResult::Incomplete(19)));
+        assert_eq!(take_frame(&mut &out[..16], 2), Err(FrameError::TooLong { length: 3, max: 2 }));
         out[4] = 9;
-        assert_eq!(take_frame(&mut &out[..], 3), Err(Malformed::Version(9)));
+        assert_eq!(take_frame(&mut &out[..], 3), Err(FrameError::Version(9)));
     }
 
     #[test]
     fn every_code_round_trips() {
-        (0..=255).filter_map(Ask::from_byte).enumerate().for_each(|(n, ask)| assert_eq!(ask as usize, n + 1));
-        assert_eq!((0..=255).filter_map(Ask::from_byte).count(), 10);
-        let says: Vec<u8> = (0..=255).filter(|b| Say::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
-        assert_eq!(says, [64, 65, 66, 67, 68, 69, 70]);
-        let faults = (0..2000).filter(|c| Fault::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
-        assert_eq!(faults, 10);
+        (0..=255)
+            .filter_map(RequestKind::from_byte)
+            .enumerate()
+            .for_each(|(n, kind)| assert_eq!(kind as usize, n + 1));
+        assert_eq!((0..=255).filter_map(RequestKind::from_byte).count(), 10);
+        let response_kinds: Vec<u8> =
+            (0..=255).filter(|b| ResponseKind::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
+        assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70]);
+        let error_codes =
+            (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
+        assert_eq!(error_codes, 10);
     }
 
     #[test]
-    fn greetings_round_trip() {
-        let hello = Hello { session: 5, ttl_ms: 9000, seen: 77 };
+    fn hello_and_welcome_round_trip() {
+        let hello = Hello { session: 5, ttl_ms: 9000, last_seen_revision: 77 };
         assert_eq!(Hello::decode(&hello.encode()), Some(hello));
         assert_eq!(Hello::decode(&[0; 32]), None);
         assert_eq!(Hello::decode(&hello.encode()[..31]), None);

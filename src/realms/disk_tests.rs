@@ -3,21 +3,24 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_state::checkpoint::{self, Bringer, Damaged, Fetch, Hand, Ledger, Note, PartId, Parts, Writing};
-use quorate_state::{Table, Trail, Wants};
+use quorate_state::checkpoint::{
+    self, CheckpointIndex, CheckpointWriter, CorruptionError, EvictionCursor, LeafLoader, LeafReader, PartId,
+    StateParts, SummaryFn,
+};
+use quorate_state::{History, PrefetchSet, Table};
 
-const STRIP: u64 = 4096;
+const EXTENT_BYTES: u64 = 4096;
 
-struct Keys<'a>(&'a mut Table);
+struct KeysTable<'a>(&'a mut Table);
 
-impl Parts for Keys<'_> {
-    fn tables(&self) -> Vec<(PartId, Option<Note>)> {
+impl StateParts for KeysTable<'_> {
+    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
         vec![([0, 0], Some(|_, _| None))]
     }
     fn table(&mut self, _: PartId) -> &mut Table {
         self.0
     }
-    fn trails(&self) -> Vec<(PartId, &Trail)> {
+    fn histories(&self) -> Vec<(PartId, &History)> {
         Vec::new()
     }
     fn is_busy(&self) -> bool {
@@ -27,44 +30,46 @@ impl Parts for Keys<'_> {
 
 pub struct Stream {
     bytes: Vec<u8>,
-    read: AtomicUsize,
+    bytes_read: AtomicUsize,
 }
 
-impl Fetch for Stream {
-    fn read(&self, at: u64, len: usize) -> Vec<u8> {
-        self.read.fetch_add(len, Ordering::Relaxed);
-        self.bytes[at as usize..][..len].to_vec()
+impl LeafReader for Stream {
+    fn read(&self, offset: u64, len: usize) -> Vec<u8> {
+        self.bytes_read.fetch_add(len, Ordering::Relaxed);
+        self.bytes[offset as usize..][..len].to_vec()
     }
-    fn give_up(&self, _: &Damaged) {}
+    fn on_fatal_damage(&self, _: &CorruptionError) {}
 }
 
 impl Stream {
     pub fn evict(table: &mut Table) -> Arc<Stream> {
-        let (mut keys, mut ledger) = (Keys(table), Ledger::new(STRIP));
-        let (mut writing, mut stream) = (Writing::begin(&mut ledger, &mut keys, 1, u64::MAX), Vec::new());
+        let (mut keys, mut index) = (KeysTable(table), CheckpointIndex::new(EXTENT_BYTES));
+        let (mut writer, mut stream) =
+            (CheckpointWriter::begin(&mut index, &mut keys, 1, u64::MAX), Vec::new());
         loop {
-            match writing.step(&mut ledger, &mut keys) {
-                checkpoint::Step::Strip(_, block) => stream.extend_from_slice(&block),
-                checkpoint::Step::Done { .. } => break writing.commit(&mut ledger),
+            match writer.step(&mut index, &mut keys) {
+                checkpoint::WriteStep::Extent(_, block) => stream.extend_from_slice(&block),
+                checkpoint::WriteStep::Done { .. } => break writer.commit(&mut index),
                 _ => {}
             }
         }
-        let (stream, mut hand) = (Arc::new(Stream { bytes: stream, read: 0.into() }), Hand::default());
-        ledger.shelve(&mut keys, &(stream.clone() as Arc<dyn Fetch>));
-        (0..2).for_each(|_| while !ledger.evict(&mut hand, &mut keys) {});
+        let (stream, mut cursor) =
+            (Arc::new(Stream { bytes: stream, bytes_read: 0.into() }), EvictionCursor::default());
+        index.attach(&mut keys, &(stream.clone() as Arc<dyn LeafReader>));
+        (0..2).for_each(|_| while !index.evict(&mut cursor, &mut keys) {});
         stream
     }
 
-    pub fn bring(&self, table: &mut Table, wants: Wants) {
-        for want in wants {
-            let bytes = self.read(want.at(), want.away.home.len as usize);
-            Bringer::default().bring(&mut Keys(table), want, want.at(), &bytes).unwrap();
+    pub fn load_leaves(&self, table: &mut Table, requests: PrefetchSet) {
+        for request in requests {
+            let bytes = self.read(request.offset(), request.leaf_ref.location.len as usize);
+            LeafLoader::default().load(&mut KeysTable(table), request, request.offset(), &bytes).unwrap();
         }
     }
 
     /// Checks the bytes that were read since the last call.
     pub fn end_turn(&self) {
-        let read = self.read.swap(0, Ordering::Relaxed);
-        assert!(read < 16 << 20, "one turn has read {} MiB", read >> 20);
+        let bytes_read = self.bytes_read.swap(0, Ordering::Relaxed);
+        assert!(bytes_read < 16 << 20, "one turn has read {} MiB", bytes_read >> 20);
     }
 }

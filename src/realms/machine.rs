@@ -1,26 +1,29 @@
-//! The combination of all realms. The apply stage drives it, snapshots store it, and replicas compare its digest.
+//! The replicated state machine, which combines all realms. The apply stage runs it, snapshots store it, and replicas compare its
+//! digest.
 
 mod parts;
 
 use std::sync::Arc;
 
+use quorate_base::checksum::hash128;
 use quorate_base::planted::{self, Bug};
-use quorate_base::sum::hash128;
 use quorate_base::{Index, Nanos};
-use quorate_state::snapshot::{Loaded, Part, TRAIL, View};
-use quorate_state::table::{KEYS_AHEAD, Table};
+use quorate_state::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
+use quorate_state::table::{PREFETCH_KEYS_MAX, Table};
 use quorate_state::{Command, Envelope, RealmId};
 
 use super::catalog::{self, Catalog};
-use super::core::{Admission, Core, Request};
-use super::kv::{self, Kv, Picture};
+use super::core::{Admission, Core, RequestState};
+use super::kv::{self, Kv, ReadView};
 use super::register::Registers;
 use super::tree::{self, Tree};
 use super::v2::{self, V2};
-use super::{Broken, Effects, Flow, Mark, Member, Realm, Stamp, precheck, reply};
+use super::{
+    ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm, precheck, reply,
+};
 
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
-pub const FEATURE: u16 = 4;
+pub const FEATURE_LEVEL: u16 = 4;
 
 /// From this level on, nodes write checkpoints instead of snapshots, and send them to each other.
 pub const CHECKPOINT_LEVEL: u16 = 3;
@@ -29,14 +32,14 @@ pub const CHECKPOINT_LEVEL: u16 = 3;
 pub const LIMITS_LEVEL: u16 = 4;
 
 /// The newest level that this build advertises.
-pub const NEWEST: u16 = if cfg!(feature = "next") { FEATURE_OF_TESTS } else { FEATURE };
+pub const ADVERTISED_LEVEL: u16 = if cfg!(feature = "next") { TEST_FEATURE_LEVEL } else { FEATURE_LEVEL };
 
-/// A level that no release has: tests raise a cluster to it.
-pub const FEATURE_OF_TESTS: u16 = FEATURE + 1;
+/// An unreleased feature level, used to test upgrades.
+pub const TEST_FEATURE_LEVEL: u16 = FEATURE_LEVEL + 1;
 
 pub struct Machine {
     /// The newest supported feature level. Tests can override it.
-    newest: u16,
+    max_level: u16,
     core: Core,
     kv: Kv,
     tree: Tree,
@@ -44,36 +47,36 @@ pub struct Machine {
     v2: V2,
     registers: Registers,
     /// A command is partly applied and continues with the next call.
-    running: bool,
+    is_mid_command: bool,
     /// The size in bytes to which the state may grow. Not replicated.
-    room: u64,
+    size_limit: u64,
 }
 
 /// The result of `Machine::apply`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Applied {
-    /// The reply, if wanted, is in the effects.
+pub enum ApplyResult {
+    /// The command is complete. Its reply, if needed, is in `Effects`.
     Done,
-    /// Call again, as for `Flow::Again`.
-    Again,
+    /// The command needs another turn. Call `apply` again with the same command.
+    Pending,
     /// The command was a duplicate, out of order, or fenced. It has no effect and no reply.
     Dropped(Admission),
 }
 
 /// A command that this build cannot apply. The node must stop, because skipping it would make replicas diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Halt {
+pub enum HaltError {
     #[error(
-        "the cluster is at feature level {needed}, this build knows levels up to {newest}; start the newer release on \
+        "the cluster is at feature level {needed}, this build knows levels up to {max_level}; start the newer release on \
          this node again"
     )]
-    Feature { needed: u16, newest: u16 },
+    UnsupportedLevel { needed: u16, max_level: u16 },
     #[error(
         "the log holds a command for realm {realm}, kind {kind}, which this build does not know; \
          start a newer release on this node"
     )]
-    Unknown { realm: u8, kind: u8 },
+    UnknownCommand { realm: u8, kind: u8 },
 }
 
 impl Default for Machine {
@@ -90,25 +93,25 @@ impl Machine {
     /// The state of a new cluster with the given tree.
     pub fn with_tree(tree: Tree) -> Machine {
         Machine {
-            newest: FEATURE,
+            max_level: FEATURE_LEVEL,
             core: Core::default(),
             kv: Kv::default(),
             tree,
             catalog: Catalog::default(),
             v2: V2::default(),
             registers: Registers::default(),
-            running: false,
-            room: u64::MAX,
+            is_mid_command: false,
+            size_limit: u64::MAX,
         }
     }
 
     /// Copies the node-local settings from the machine that this one replaces.
-    pub fn succeed(&mut self, other: &Machine) {
-        self.newest = other.newest;
-        self.kv.compact_by_itself(other.kv.compacts_by_itself());
-        self.tree.reap_every = other.tree.reap_every;
+    pub fn inherit_settings(&mut self, other: &Machine) {
+        self.max_level = other.max_level;
+        self.kv.set_auto_compact_limit(other.kv.auto_compact_limit());
+        self.tree.reap_interval = other.tree.reap_interval;
         self.tree.set_members(other.tree.members().to_vec());
-        self.set_room(other.room);
+        self.set_size_limit(other.size_limit);
     }
 
     /// The state of a new cluster with the given keys.
@@ -124,12 +127,12 @@ impl Machine {
     }
 
     /// Overrides the newest supported feature level.
-    pub fn set_newest(&mut self, level: u16) {
-        self.newest = level;
+    pub fn set_max_level(&mut self, level: u16) {
+        self.max_level = level;
     }
 
     /// All realms, in the order used by digests and snapshots.
-    fn all(&self) -> [(RealmId, &dyn Realm); 6] {
+    fn realms(&self) -> [(RealmId, &dyn Realm); 6] {
         [
             (RealmId::Core, &self.core),
             (RealmId::Kv, &self.kv),
@@ -140,7 +143,7 @@ impl Machine {
         ]
     }
 
-    fn all_mut(&mut self) -> [(RealmId, &mut dyn Realm); 6] {
+    fn realms_mut(&mut self) -> [(RealmId, &mut dyn Realm); 6] {
         [
             (RealmId::Core, &mut self.core),
             (RealmId::Kv, &mut self.kv),
@@ -152,18 +155,18 @@ impl Machine {
     }
 
     /// The realms that exist at the current feature level. Older builds could not load a snapshot that contains others.
-    fn agreed(&mut self) -> impl Iterator<Item = (RealmId, &mut dyn Realm)> {
+    fn enabled_realms(&mut self) -> impl Iterator<Item = (RealmId, &mut dyn Realm)> {
         let level = self.core.level();
-        let since = |id| match id {
+        let min_level = |id| match id {
             RealmId::Catalog => catalog::LEVEL,
             RealmId::V2 => v2::LEVEL,
             _ => 0,
         };
-        self.all_mut().into_iter().filter(move |(id, _)| level >= since(*id))
+        self.realms_mut().into_iter().filter(move |(id, _)| level >= min_level(*id))
     }
 
-    fn realm(&self, byte: u8) -> Option<&dyn Realm> {
-        Some(match RealmId::from_byte(byte)? {
+    fn realm(&self, realm_id: u8) -> Option<&dyn Realm> {
+        Some(match RealmId::from_byte(realm_id)? {
             RealmId::Core => &self.core,
             RealmId::Kv => &self.kv,
             RealmId::Tree => &self.tree,
@@ -173,8 +176,8 @@ impl Machine {
         })
     }
 
-    fn realm_mut(&mut self, byte: u8) -> Option<&mut dyn Realm> {
-        Some(match RealmId::from_byte(byte)? {
+    fn realm_mut(&mut self, realm_id: u8) -> Option<&mut dyn Realm> {
+        Some(match RealmId::from_byte(realm_id)? {
             RealmId::Core => &mut self.core,
             RealmId::Kv => &mut self.kv,
             RealmId::Tree => &mut self.tree,
@@ -197,87 +200,89 @@ impl Machine {
     }
 
     /// Sets how often the leader scans for expired container and TTL znodes.
-    pub fn reap_every(&mut self, span: Nanos) {
-        self.tree.reap_every = span;
+    pub fn set_reap_interval(&mut self, interval: Nanos) {
+        self.tree.reap_interval = interval;
     }
 
     /// Applies one command of the log, unless its origin's sequence number or its session's request number shows a duplicate.
-    /// `waits` means that a client of this node needs the reply. It never affects replicated state.
+    /// `has_waiter` means that a client of this node needs the reply. It never affects replicated state.
     pub fn apply(
         &mut self,
-        at: &Stamp,
+        ctx: &ApplyContext,
         command: &Command<'_>,
-        waits: bool,
+        has_waiter: bool,
         effects: &mut Effects,
-    ) -> Result<Applied, Halt> {
+    ) -> Result<ApplyResult, HaltError> {
         let Envelope { realm, kind, feature, session, request, origin, sequence, .. } = command.envelope;
         // Only the `kv` realm uses the core realm's exactly-once sessions.
-        let exact = realm == RealmId::Kv as u8 && session != 0 && request != 0;
-        if !self.running {
+        let is_exactly_once = realm == RealmId::Kv as u8 && session != 0 && request != 0;
+        if !self.is_mid_command {
             // The result of an exactly-once request is replicated state, so every replica must compute it.
-            effects.begin(waits || exact && !planted::is(Bug::ResultByWaiter));
-            if feature > self.newest {
-                return Err(Halt::Feature { needed: feature, newest: self.newest });
+            effects.reset(has_waiter || is_exactly_once && !planted::is(Bug::ResultByWaiter));
+            if feature > self.max_level {
+                return Err(HaltError::UnsupportedLevel { needed: feature, max_level: self.max_level });
             }
-            if !self.realm(realm).is_some_and(|found| found.knows(kind)) {
-                return Err(Halt::Unknown { realm, kind });
+            if !self.realm(realm).is_some_and(|target| target.supports(kind)) {
+                return Err(HaltError::UnknownCommand { realm, kind });
             }
             let admission = self.core.admit(origin, sequence);
-            if admission != Admission::Fresh && !planted::is(Bug::ApplyTwice) {
-                return Ok(Applied::Dropped(admission));
+            if admission != Admission::Accepted && !planted::is(Bug::ApplyTwice) {
+                return Ok(ApplyResult::Dropped(admission));
             }
-            if exact {
-                match self.core.request(session, request, at.ticks) {
-                    Request::New => {}
-                    Request::Answered(result) => {
+            if is_exactly_once {
+                match self.core.lookup_request(session, request, ctx.ticks) {
+                    RequestState::New => {}
+                    RequestState::Cached(result) => {
                         effects.reply.extend_from_slice(result);
-                        return Ok(Applied::Done);
+                        return Ok(ApplyResult::Done);
                     }
-                    Request::Refused(status) => {
-                        reply::bare(&mut effects.reply, status, 0);
-                        return Ok(Applied::Done);
+                    RequestState::Rejected(status) => {
+                        reply::write_status(&mut effects.reply, status, 0);
+                        return Ok(ApplyResult::Done);
                     }
                 }
             }
         }
-        let level = if planted::is(Bug::ApplyOwnLevel) { self.newest } else { self.core.level() };
-        let at = &Stamp { level, ..*at };
-        let Some(found) = self.realm_mut(realm) else { return Err(Halt::Unknown { realm, kind }) };
-        if command.envelope.refused > 0 {
-            found.refuse(command, effects);
+        let level = if planted::is(Bug::ApplyOwnLevel) { self.max_level } else { self.core.level() };
+        let ctx = &ApplyContext { level, ..*ctx };
+        let Some(target) = self.realm_mut(realm) else {
+            return Err(HaltError::UnknownCommand { realm, kind });
+        };
+        if command.envelope.rejected_replies > 0 {
+            target.reject(command, effects);
         } else {
-            self.running = found.apply(at, command, effects) == Flow::Again;
+            self.is_mid_command = target.apply(ctx, command, effects) == Progress::Pending;
         }
-        if self.running {
-            return Ok(Applied::Again);
+        if self.is_mid_command {
+            return Ok(ApplyResult::Pending);
         }
-        if exact {
-            self.core.answer(session, request, &effects.reply);
+        if is_exactly_once {
+            self.core.store_result(session, request, &effects.reply);
         }
-        Ok(Applied::Done)
+        Ok(ApplyResult::Done)
     }
 
-    /// Prefetches records for the first commands in `body`. Returns the number of bytes that it has covered.
-    pub fn foresee(&mut self, body: &[u8]) -> usize {
-        let (mut payloads, mut count) = ([&[][..]; KEYS_AHEAD], 0);
+    /// Prefetches records for the first commands in `body`. Returns the total length of those commands in bytes.
+    pub fn prefetch(&mut self, body: &[u8]) -> usize {
+        let (mut payloads, mut count) = ([&[][..]; PREFETCH_KEYS_MAX], 0);
         let mut rest = body;
         let mut kind = None;
-        while count < KEYS_AHEAD {
-            let mut ahead = rest;
-            let Some(command) = Command::take(&mut ahead) else { break };
-            let its = (command.envelope.realm, command.envelope.kind);
-            if its != *kind.get_or_insert(its) {
+        while count < PREFETCH_KEYS_MAX {
+            let mut lookahead = rest;
+            let Some(command) = Command::decode(&mut lookahead) else { break };
+            let command_kind = (command.envelope.realm, command.envelope.kind);
+            if command_kind != *kind.get_or_insert(command_kind) {
                 break;
             }
             payloads[count] = command.payload;
             count += 1;
-            rest = ahead;
+            rest = lookahead;
         }
         if let Some((realm, kind)) = kind
             && count > 1
-            && let Some(found) = self.realm_mut(realm)
+            && let Some(target) = self.realm_mut(realm)
         {
-            found.foresee(kind, &payloads[..count]);
+            target.prefetch(kind, &payloads[..count]);
         }
         body.len() - rest.len()
     }
@@ -288,155 +293,169 @@ impl Machine {
     }
 
     /// Prefetches records for these queries.
-    pub fn foresee_reads(&mut self, realm: u8, queries: &[&[u8]]) {
-        if let Some(found) = self.realm_mut(realm) {
-            found.foresee_reads(queries);
+    pub fn prefetch_reads(&mut self, realm: u8, queries: &[&[u8]]) {
+        if let Some(target) = self.realm_mut(realm) {
+            target.prefetch_reads(queries);
         }
     }
 
     /// Checks a user's permission for a query. Call this before `read`.
-    pub fn may_ask(
+    pub fn authorize_query(
         &self,
         realm: u8,
         user: u32,
         query: &[u8],
         visited: &mut usize,
     ) -> Result<(), reply::Status> {
-        if realm == RealmId::Kv as u8 { self.kv.may_ask(user, query, visited) } else { Ok(()) }
+        if realm == RealmId::Kv as u8 { self.kv.authorize_query(user, query, visited) } else { Ok(()) }
     }
 
-    /// See `Kv::bounces`. Call this after `may_ask`.
-    pub fn bounces(&self, realm: u8, user: u32, is_linear: bool, query: &[u8], out: &mut Vec<u8>) -> bool {
-        realm == RealmId::Kv as u8 && self.kv.bounces(user, is_linear, query, out)
+    /// See `Kv::try_forward_query`. Call this after `authorize_query`.
+    pub fn try_forward_query(
+        &self,
+        realm: u8,
+        user: u32,
+        is_linearizable: bool,
+        query: &[u8],
+        out: &mut Vec<u8>,
+    ) -> bool {
+        realm == RealmId::Kv as u8 && self.kv.try_forward_query(user, is_linearizable, query, out)
     }
 
-    /// A picture of the keys, if the query requests one.
-    pub fn picture(&self, realm: u8, query: &[u8]) -> Option<Arc<Picture>> {
-        let wanted = realm == RealmId::Kv as u8 && kv::ops::strip_picture(query).is_some();
-        wanted.then(|| self.kv.picture())
+    /// Returns a read view of the keys, if the query requests one.
+    pub fn kv_view(&self, realm: u8, query: &[u8]) -> Option<Arc<ReadView>> {
+        let is_requested = realm == RealmId::Kv as u8 && kv::ops::strip_view_prefix(query).is_some();
+        is_requested.then(|| self.kv.read_view())
     }
 
-    /// A picture of the tree, on which a long query can run while commands continue.
-    pub fn tree_picture(&self, realm: u8, query: &[u8], visits: usize) -> Option<Arc<tree::Picture>> {
-        if realm == RealmId::Tree as u8 { self.tree.picture(query, visits) } else { None }
+    /// Returns a read view of the tree for a long query, which can then run concurrently with commands.
+    pub fn tree_view(&self, realm: u8, query: &[u8], visits: usize) -> Option<Arc<tree::ReadView>> {
+        if realm == RealmId::Tree as u8 { self.tree.view_for_query(query, visits) } else { None }
     }
 
-    /// A picture of the catalog, which the door reads directly.
-    pub fn catalog(&self, query: &[u8]) -> Arc<catalog::State> {
+    /// Returns a read view of the catalog, which the door reads directly.
+    pub fn catalog_view(&self, query: &[u8]) -> Arc<catalog::State> {
         self.catalog.view(query)
     }
 
-    /// Answers a query. An unknown realm gets a refusal.
+    /// Executes a query. Responds with `Malformed` if the realm is unknown.
     pub fn read(&self, realm: u8, query: &[u8], out: &mut Vec<u8>) {
         match self.realm(realm) {
-            _ if let Some(command) = precheck::open_query(realm, query) => {
-                self.precheck(&command, &mut Mark::default(), out);
+            _ if let Some(command) = precheck::decode_query(realm, query) => {
+                self.precheck(&command, &mut QueryBudget::default(), out);
             }
-            Some(found) => found.read(query, out),
-            None => reply::bare(out, reply::Status::Malformed, 0),
+            Some(target) => target.read(query, out),
+            None => reply::write_status(out, reply::Status::Malformed, 0),
         }
     }
 
-    /// Answers as much of a query as the budget allows. See `Realm::read_on`.
-    pub fn read_on(&self, realm: u8, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
+    /// Executes as much of a query as the budget allows. See `Realm::read_step`.
+    pub fn read_step(
+        &self,
+        realm: u8,
+        query: &[u8],
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Progress {
         match self.realm(realm) {
-            _ if let Some(command) = precheck::open_query(realm, query) => {
-                self.precheck(&command, mark, out);
-                Flow::Done
+            _ if let Some(command) = precheck::decode_query(realm, query) => {
+                self.precheck(&command, budget, out);
+                Progress::Done
             }
-            Some(found) => found.read_on(query, mark, out),
+            Some(target) => target.read_step(query, budget, out),
             None => {
-                reply::bare(out, reply::Status::Malformed, 0);
-                Flow::Done
+                reply::write_status(out, reply::Status::Malformed, 0);
+                Progress::Done
             }
         }
     }
 
     /// Whether queries must wait for a partly applied command.
-    pub fn is_torn(&self) -> bool {
-        self.running && (self.tree.is_torn() || self.v2.is_torn())
+    pub fn is_partially_applied(&self) -> bool {
+        self.is_mid_command && (self.tree.is_partially_applied() || self.v2.is_partially_applied())
     }
 
     /// A hash of all realms. It is equal on all replicas at the same index.
     pub fn digest(&mut self) -> u128 {
-        let mut joint = Vec::new();
-        for (id, realm) in self.agreed() {
-            realm.settle();
-            for (at, table) in realm.tables().iter().enumerate() {
-                joint.extend_from_slice(&[id as u8, at as u8]);
-                joint.extend_from_slice(&table.digest().to_le_bytes());
+        let mut digests = Vec::new();
+        for (id, realm) in self.enabled_realms() {
+            realm.flush();
+            for (table_index, table) in realm.tables().iter().enumerate() {
+                digests.extend_from_slice(&[id as u8, table_index as u8]);
+                digests.extend_from_slice(&table.digest().to_le_bytes());
             }
-            if let Some(trail) = realm.trail() {
-                joint.extend_from_slice(&[id as u8, TRAIL]);
-                joint.extend_from_slice(&trail.digest().to_le_bytes());
+            if let Some(history) = realm.history() {
+                digests.extend_from_slice(&[id as u8, HISTORY_TABLE]);
+                digests.extend_from_slice(&history.digest().to_le_bytes());
             }
         }
-        hash128(&joint)
+        hash128(&digests)
     }
 
     /// Takes a copy-on-write view of all state for a snapshot at `index`. Commands can continue at once.
-    pub fn freeze(&mut self, index: Index) -> View {
+    pub fn freeze(&mut self, index: Index) -> SnapshotEncoder {
         let mut parts = Vec::new();
-        for (id, realm) in self.agreed() {
-            realm.settle();
-            for (at, table) in realm.tables().iter().enumerate() {
-                parts.push((id as u8, at as u8, table.freeze().into()));
+        for (id, realm) in self.enabled_realms() {
+            realm.flush();
+            for (table_index, table) in realm.tables().iter().enumerate() {
+                parts.push((id as u8, table_index as u8, table.freeze().into()));
             }
-            if let Some(trail) = realm.trail() {
-                parts.push((id as u8, TRAIL, Part::Trail(trail.freeze())));
+            if let Some(history) = realm.history() {
+                parts.push((id as u8, HISTORY_TABLE, Part::History(history.freeze())));
             }
         }
-        View::new(index, parts)
+        SnapshotEncoder::new(index, parts)
     }
 
-    /// Pages that commands have copied because a frozen view held them, over all realms.
-    pub fn copied(&self) -> u64 {
-        self.all().iter().flat_map(|(_, realm)| realm.tables()).map(Table::copied).sum()
+    /// The total number of pages that were copied on write because a frozen view shared them.
+    pub fn copied_pages(&self) -> u64 {
+        self.realms().iter().flat_map(|(_, realm)| realm.tables()).map(Table::copied_pages).sum()
     }
 
-    /// Records and their bytes, over all realms.
+    /// The number of records and their size in bytes, summed over all realms.
     pub fn size(&self) -> (u64, u64) {
-        let realms = self.all();
+        let realms = self.realms();
         let tables = realms.iter().flat_map(|(_, realm)| realm.tables()).map(|t| (t.len(), t.bytes()));
-        let trails = realms.iter().filter_map(|(_, realm)| realm.trail()).map(|t| (t.len(), t.bytes()));
-        tables.chain(trails).fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1))
+        let histories = realms.iter().filter_map(|(_, realm)| realm.history()).map(|t| (t.len(), t.bytes()));
+        tables.chain(histories).fold((0, 0), |total, part| (total.0 + part.0, total.1 + part.1))
     }
 
     /// Estimates the size of a snapshot. Also limits the `kv` history to the space that the rest of the state leaves.
-    pub fn weigh(&mut self) -> u64 {
+    pub fn update_size_estimate(&mut self) -> u64 {
         let (records, bytes) = self.size();
-        let all = bytes + 8 * records + bytes / 64;
-        let rest = all - self.kv.history_bytes().0.min(all);
-        self.kv.set_history_room(self.room.saturating_sub(rest));
-        all
+        let total = bytes + 8 * records + bytes / 64;
+        let rest = total - self.kv.history_bytes().0.min(total);
+        self.kv.set_history_space(self.size_limit.saturating_sub(rest));
+        total
     }
 
     /// Leader only: sets the state size for which a majority has disk space.
-    pub fn set_room(&mut self, bytes: u64) {
-        self.room = bytes;
-        self.weigh();
+    pub fn set_size_limit(&mut self, bytes: u64) {
+        self.size_limit = bytes;
+        self.update_size_estimate();
     }
 
     /// Replaces all state with a snapshot's parts, given as (realm, table number, contents). Missing parts are empty.
-    pub fn install(&mut self, parts: Vec<(u8, u8, Loaded)>) -> Result<(), Broken> {
-        let mut fresh = Machine::new();
-        for (realm, at, part) in parts {
-            let found = fresh.realm_mut(realm);
-            let placed = found.and_then(|found| match part {
-                Loaded::Table(table) => {
-                    found.tables_mut().get_mut(usize::from(at)).map(|place| *place = table)
+    pub fn install(&mut self, parts: Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState> {
+        let mut machine = Machine::new();
+        for (realm, table_index, part) in parts {
+            let target = machine.realm_mut(realm);
+            let installed = target.and_then(|target| match part {
+                LoadedPart::Table(table) => {
+                    target.tables_mut().get_mut(usize::from(table_index)).map(|slot| *slot = table)
                 }
-                Loaded::Trail(trail) => found.trail_mut().map(|place| *place = trail),
+                LoadedPart::History(history) => target.history_mut().map(|slot| *slot = history),
             });
-            if placed.is_none() {
-                let what = format!("it has a table {at} of realm {realm}, which this build does not know");
-                return Err(Broken { realm: "machine", what });
+            if installed.is_none() {
+                let reason =
+                    format!("it has a table {table_index} of realm {realm}, which this build does not know");
+                return Err(InconsistentState { realm: "machine", reason });
             }
         }
-        for (_, realm) in fresh.all_mut() {
+        for (_, realm) in machine.realms_mut() {
             realm.rebuild()?;
         }
-        *self = fresh;
+        *self = machine;
         Ok(())
     }
 
@@ -453,30 +472,31 @@ impl Machine {
         &self.tree
     }
 
-    /// Leader only: see `Realm::touch`.
-    pub fn touch(&mut self, realm: u8, id: u64, now: Nanos) -> bool {
-        self.realm_mut(realm).is_some_and(|found| found.touch(id, now))
+    /// Leader only: see `Realm::keep_alive`.
+    pub fn keep_alive(&mut self, realm: u8, id: u64, now: Nanos) -> bool {
+        self.realm_mut(realm).is_some_and(|target| target.keep_alive(id, now))
     }
 
-    /// Leader only: see `Realm::lead`.
-    pub fn lead(&mut self, now: Nanos) {
-        for (_, realm) in self.all_mut() {
-            realm.lead(now);
+    /// Leader only: see `Realm::on_become_leader`.
+    pub fn on_become_leader(&mut self, now: Nanos) {
+        for (_, realm) in self.realms_mut() {
+            realm.on_become_leader(now);
         }
     }
 
     /// Leader only: appends up to `limit` due commands with their envelopes. Returns their number.
-    pub fn due(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
+    pub fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<u8>) -> usize {
         let mut count = 0;
-        let mut found = Vec::new();
+        let mut commands = Vec::new();
         let level = self.core.level();
         self.kv.level = level;
-        for (id, realm) in self.all_mut() {
-            realm.due(now, limit - count, &mut found);
-            for (kind, payload) in found.drain(..) {
-                // Release 0.2.0 would deny this principal, so its members would not compact with the others.
+        for (id, realm) in self.realms_mut() {
+            realm.poll_due_commands(now, limit - count, &mut commands);
+            for (kind, payload) in commands.drain(..) {
+                // Release 0.2.0 denies `INTERNAL_USER`, so at older levels some members would skip a compaction that the others
+                // apply.
                 let principal =
-                    if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::ITSELF } else { 0 };
+                    if id == RealmId::Kv && level >= CHECKPOINT_LEVEL { kv::ops::INTERNAL_USER } else { 0 };
                 Envelope { realm: id as u8, kind, principal, ..Envelope::default() }.write(&payload, out);
                 count += 1;
             }
@@ -484,8 +504,8 @@ impl Machine {
         count
     }
 
-    pub fn next_due(&self) -> Nanos {
-        self.all().into_iter().map(|(_, realm)| realm.next_due()).min().unwrap_or(Nanos::MAX)
+    pub fn next_deadline(&self) -> Nanos {
+        self.realms().into_iter().map(|(_, realm)| realm.next_deadline()).min().unwrap_or(Nanos::MAX)
     }
 }
 

@@ -4,15 +4,15 @@
 
 use quorate_state::{Command, Envelope, RealmId};
 
-use crate::core::{self, Request};
-use crate::{Machine, Mark, Status, reply};
+use crate::core::{self, RequestState};
+use crate::{Machine, QueryBudget, Status, reply};
 
 /// The first byte of the query. The fields of `write_query` follow.
 const PRECHECK: u8 = b'p';
 
 /// The answer to a precheck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Precheck<'a> {
+pub enum PrecheckResult<'a> {
     /// The command must not be logged. This is its reply.
     Reply(&'a [u8]),
     /// The command may be logged.
@@ -21,20 +21,24 @@ pub enum Precheck<'a> {
     Writer { auth_revision: u64 },
 }
 
-impl Precheck<'_> {
+impl PrecheckResult<'_> {
     fn write(self, out: &mut Vec<u8>) {
         match self {
-            Precheck::Reply(reply) => out.extend([0].iter().chain(reply)),
-            Precheck::Permitted => out.push(1),
-            Precheck::Writer { auth_revision } => out.extend([2].iter().chain(&auth_revision.to_le_bytes())),
+            PrecheckResult::Reply(reply) => out.extend([0].iter().chain(reply)),
+            PrecheckResult::Permitted => out.push(1),
+            PrecheckResult::Writer { auth_revision } => {
+                out.extend([2].iter().chain(&auth_revision.to_le_bytes()))
+            }
         }
     }
 
-    pub fn open(answer: &[u8]) -> Option<Precheck<'_>> {
-        match answer.split_first()? {
-            (0, reply) => Some(Precheck::Reply(reply)),
-            (1, _) => Some(Precheck::Permitted),
-            (_, word) => Some(Precheck::Writer { auth_revision: u64::from_le_bytes(word.try_into().ok()?) }),
+    pub fn decode(response: &[u8]) -> Option<PrecheckResult<'_>> {
+        match response.split_first()? {
+            (0, reply) => Some(PrecheckResult::Reply(reply)),
+            (1, _) => Some(PrecheckResult::Permitted),
+            (_, word) => {
+                Some(PrecheckResult::Writer { auth_revision: u64::from_le_bytes(word.try_into().ok()?) })
+            }
         }
     }
 }
@@ -48,41 +52,41 @@ pub fn write_query(command: &Command<'_>, out: &mut Vec<u8>) {
 
 /// Returns the command to check, if the query is a precheck.
 #[inline]
-pub(crate) fn open_query(realm: u8, query: &[u8]) -> Option<Command<'_>> {
+pub(crate) fn decode_query(realm: u8, query: &[u8]) -> Option<Command<'_>> {
     if realm != RealmId::Core as u8 {
         return None;
     }
     let (&[PRECHECK, realm, kind, ref words @ ..], payload) = query.split_first_chunk::<27>()? else {
         return None;
     };
-    let [user, session, request] = [0, 1, 2].map(|at| u64::from_le_bytes(words.as_chunks().0[at]));
+    let [user, session, request] = [0, 1, 2].map(|index| u64::from_le_bytes(words.as_chunks().0[index]));
     let envelope = Envelope { realm, kind, principal: user as u32, session, request, ..Envelope::default() };
     Some(Command { envelope, payload })
 }
 
 impl Machine {
-    pub(crate) fn precheck(&self, command: &Command<'_>, mark: &mut Mark, out: &mut Vec<u8>) {
+    pub(crate) fn precheck(&self, command: &Command<'_>, query_budget: &mut QueryBudget, out: &mut Vec<u8>) {
         let Envelope { realm, kind, session, request, .. } = command.envelope;
         let (kv, mut buffer) = (self.kv(), Vec::new());
-        mark.spend(2 + command.payload.len() / 64, 0);
+        query_budget.spend(2 + command.payload.len() / 64, 0);
         let is_core = realm == RealmId::Core as u8;
         let result = match self.core().find_request(session, request) {
-            _ if !is_core && session == 0 => kv.precheck(command, mark, &mut buffer),
-            _ if !kv.has_users() => Ok(Precheck::Permitted),
+            _ if !is_core && session == 0 => kv.precheck(command, query_budget, &mut buffer),
+            _ if !kv.is_auth_enabled() => Ok(PrecheckResult::Permitted),
             // Exactly-once sessions have no user.
             _ if session == 0 => Err(Status::UserEmpty),
-            Request::Refused(Status::SessionGone) => Err(Status::SessionGone),
-            _ if is_core && kind == core::CLOSE => Ok(Precheck::Permitted),
-            Request::Answered(result) => Ok(Precheck::Reply(result)),
-            Request::Refused(status) => Err(status),
-            Request::New => Err(Status::UserEmpty),
+            RequestState::Rejected(Status::SessionExpired) => Err(Status::SessionExpired),
+            _ if is_core && kind == core::CLOSE_SESSION => Ok(PrecheckResult::Permitted),
+            RequestState::Cached(result) => Ok(PrecheckResult::Reply(result)),
+            RequestState::Rejected(status) => Err(status),
+            RequestState::New => Err(Status::UserEmpty),
         };
         match result {
-            Ok(answer) => answer.write(out),
+            Ok(response) => response.write(out),
             Err(status) => {
                 buffer.clear();
-                reply::bare(&mut buffer, status, 0);
-                Precheck::Reply(&buffer).write(out);
+                reply::write_status(&mut buffer, status, 0);
+                PrecheckResult::Reply(&buffer).write(out);
             }
         }
     }

@@ -5,32 +5,32 @@
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_state::checkpoint::Note;
-use quorate_state::table::Span;
-use quorate_state::{Command, Envelope, Table, Wants};
+use quorate_state::checkpoint::SummaryFn;
+use quorate_state::table::ScanRange;
+use quorate_state::{Command, Envelope, PrefetchSet, Table};
 
-use crate::machine::FEATURE_OF_TESTS;
-use crate::{Broken, Effects, Flow, Mark, Realm, Stamp};
+use crate::machine::TEST_FEATURE_LEVEL;
+use crate::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
 pub const WRITE: u8 = 1;
 pub const SWAP: u8 = 2;
 
-/// `register u32, value u64`.
-pub fn write(register: u32, value: u64) -> Vec<u8> {
+/// Encodes a `WRITE` payload: `register u32, value u64`.
+pub fn encode_write(register: u32, value: u64) -> Vec<u8> {
     [&register.to_le_bytes()[..], &value.to_le_bytes()].concat()
 }
 
-/// `register u32, from u64, to u64`: set to `to` if it holds `from`.
-pub fn swap(register: u32, from: u64, to: u64) -> Vec<u8> {
-    [&register.to_le_bytes()[..], &from.to_le_bytes(), &to.to_le_bytes()].concat()
+/// Encodes a `SWAP` (compare-and-swap) payload: `register u32, expected u64, new_value u64`.
+pub fn encode_swap(register: u32, expected: u64, new_value: u64) -> Vec<u8> {
+    [&register.to_le_bytes()[..], &expected.to_le_bytes(), &new_value.to_le_bytes()].concat()
 }
 
-pub fn adds(kind: u8) -> bool {
+pub fn adds_data(kind: u8) -> bool {
     matches!(kind, WRITE | SWAP)
 }
 
-/// `register u32`.
-pub fn query(register: u32) -> Vec<u8> {
+/// Encodes a query: `register u32`.
+pub fn encode_query(register: u32) -> Vec<u8> {
     register.to_le_bytes().to_vec()
 }
 
@@ -38,40 +38,40 @@ pub fn query(register: u32) -> Vec<u8> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     Done {
-        before: u64,
+        previous: u64,
         revision: u64,
     },
     /// The session has already sent a later request, so this one's outcome is unknown.
     Stale,
     Malformed,
-    /// No majority has disk space: nothing was changed.
-    Full,
+    /// The write was rejected because no majority has disk space for it.
+    DiskFull,
 }
 
 impl Reply {
-    /// `status u8, before u64, revision u64`.
+    /// Appends `status u8, previous u64, revision u64`.
     fn encode(self, out: &mut Vec<u8>) {
-        let (status, before, revision) = match self {
-            Reply::Done { before, revision } => (0, before, revision),
+        let (status, previous, revision) = match self {
+            Reply::Done { previous, revision } => (0, previous, revision),
             Reply::Stale => (1, 0, 0),
             Reply::Malformed => (2, 0, 0),
-            Reply::Full => (3, 0, 0),
+            Reply::DiskFull => (3, 0, 0),
         };
         out.push(status);
-        out.extend_from_slice(&u64::to_le_bytes(before));
+        out.extend_from_slice(&u64::to_le_bytes(previous));
         out.extend_from_slice(&u64::to_le_bytes(revision));
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Reply> {
         let (&[status], rest) = bytes.split_first_chunk::<1>()?;
-        let (before, rest) = take_u64(rest)?;
+        let (previous, rest) = take_u64(rest)?;
         let (revision, rest) = take_u64(rest)?;
         match status {
             _ if !rest.is_empty() => None,
-            0 => Some(Reply::Done { before, revision }),
+            0 => Some(Reply::Done { previous, revision }),
             1 => Some(Reply::Stale),
             2 => Some(Reply::Malformed),
-            3 => Some(Reply::Full),
+            3 => Some(Reply::DiskFull),
             _ => None,
         }
     }
@@ -85,13 +85,13 @@ fn take_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
     bytes.split_first_chunk().map(|(head, rest)| (u32::from_le_bytes(*head), rest))
 }
 
-/// The records, by the first byte of their key:
+/// The register realm. The first byte of a key determines what its record holds:
 ///
-/// - `r` register: its value.
-/// - `s` session: its latest request and reply.
+/// - `r` + register id: the register's value.
+/// - `s` + session id: the session's latest request number and reply.
 /// - `v`: the revision.
 /// - `t`: the wall time of the last change. A replica that used its own clock would diverge here.
-/// - `l`: the last revision written at `FEATURE_OF_TESTS`. A replica that used the wrong level would diverge here.
+/// - `l`: the last revision written at `TEST_FEATURE_LEVEL`. A replica that used the wrong level would diverge here.
 #[derive(Default)]
 pub struct Registers {
     tables: [Table; 1],
@@ -112,10 +112,10 @@ impl Registers {
     }
 
     pub fn revision(&self) -> u64 {
-        self.number(b"v")
+        self.get_u64(b"v")
     }
 
-    fn number(&self, key: &[u8]) -> u64 {
+    fn get_u64(&self, key: &[u8]) -> u64 {
         self.tables[0].get(key).and_then(take_u64).map_or(0, |(number, _)| number)
     }
 
@@ -126,7 +126,7 @@ impl Registers {
     }
 
     /// Calls `run` for a new request. A retry of the session's latest request gets the stored reply.
-    fn once(
+    fn apply_once(
         &mut self,
         envelope: &Envelope,
         effects: &mut Effects,
@@ -155,62 +155,62 @@ impl Registers {
         }
     }
 
-    fn change(&mut self, at: &Stamp, kind: u8, payload: &[u8], changes: &mut Vec<u8>) -> Reply {
+    fn execute(&mut self, ctx: &ApplyContext, kind: u8, payload: &[u8], changes: &mut Vec<u8>) -> Reply {
         let parsed = take_u32(payload).and_then(|(register, rest)| {
             let (first, rest) = take_u64(rest)?;
             match (kind, rest) {
                 (WRITE, []) => Some((register, None, first)),
                 (SWAP, rest) => take_u64(rest)
                     .filter(|(_, rest)| rest.is_empty())
-                    .map(|(to, _)| (register, Some(first), to)),
+                    .map(|(new_value, _)| (register, Some(first), new_value)),
                 _ => None,
             }
         });
-        let Some((register, from, to)) = parsed else { return Reply::Malformed };
+        let Some((register, expected, new_value)) = parsed else { return Reply::Malformed };
         let key = Registers::register_key(register);
-        let before = self.number(&key);
+        let previous = self.get_u64(&key);
         let mut revision = self.revision();
-        if from.is_none_or(|from| from == before) {
+        if expected.is_none_or(|expected| expected == previous) {
             revision += 1;
-            self.tables[0].put(&key, &to.to_le_bytes());
+            self.tables[0].put(&key, &new_value.to_le_bytes());
             self.tables[0].put(b"v", &revision.to_le_bytes());
-            self.tables[0].put(b"t", &at.wall_ms.to_le_bytes());
-            if at.level >= FEATURE_OF_TESTS {
+            self.tables[0].put(b"t", &ctx.wall_ms.to_le_bytes());
+            if ctx.level >= TEST_FEATURE_LEVEL {
                 self.tables[0].put(b"l", &revision.to_le_bytes());
             }
-            changes.extend_from_slice(&write(register, to));
+            changes.extend_from_slice(&encode_write(register, new_value));
         }
-        Reply::Done { before, revision }
+        Reply::Done { previous, revision }
     }
 }
 
 impl Realm for Registers {
-    fn knows(&self, kind: u8) -> bool {
+    fn supports(&self, kind: u8) -> bool {
         matches!(kind, WRITE | SWAP)
     }
 
-    fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
-        self.once(&command.envelope, effects, |realm, effects| {
-            realm.change(at, command.envelope.kind, command.payload, &mut effects.changes)
+    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+        self.apply_once(&command.envelope, effects, |realm, effects| {
+            realm.execute(ctx, command.envelope.kind, command.payload, &mut effects.changes)
         });
-        Flow::Done
+        Progress::Done
     }
 
-    fn refuse(&mut self, command: &Command<'_>, effects: &mut Effects) {
-        self.once(&command.envelope, effects, |_, _| Reply::Full);
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+        self.apply_once(&command.envelope, effects, |_, _| Reply::DiskFull);
     }
 
-    fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
-        mark.spend(1, 0);
+    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+        budget.spend(1, 0);
         let reply = match take_u32(query) {
             Some((register, [])) => {
-                let before = self.number(&Registers::register_key(register));
-                Reply::Done { before, revision: self.revision() }
+                let previous = self.get_u64(&Registers::register_key(register));
+                Reply::Done { previous, revision: self.revision() }
             }
             _ => Reply::Malformed,
         };
         reply.encode(out);
-        Flow::Done
+        Progress::Done
     }
 
     fn tables(&self) -> &[Table] {
@@ -221,34 +221,36 @@ impl Realm for Registers {
         &mut self.tables
     }
 
-    /// The table is small. Its leaves may be away so that all simulated worlds test that.
-    fn note(&self, _table: usize) -> Option<Note> {
+    /// Makes the table evictable although it is small, so that every simulated world exercises eviction.
+    fn summary_fn(&self, _table: usize) -> Option<SummaryFn> {
         Some(|_, _| None)
     }
 
-    fn wants(&self, _command: &Command<'_>, wants: &mut Wants) -> bool {
-        self.query_wants(&[], wants);
+    fn request_leaves(&self, _command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.request_query_leaves(&[], prefetch);
         true
     }
 
-    fn query_wants(&self, _query: &[u8], wants: &mut Wants) -> bool {
-        self.tables[0].prefetch(wants).range(Span { from: &[], end: None, back: false }, usize::MAX);
+    fn request_query_leaves(&self, _query: &[u8], prefetch: &mut PrefetchSet) -> bool {
+        self.tables[0]
+            .prefetcher(prefetch)
+            .add_range(ScanRange { from: &[], end: None, reverse: false }, usize::MAX);
         false
     }
 
-    fn rebuild(&mut self) -> Result<(), Broken> {
+    fn rebuild(&mut self) -> Result<(), InconsistentState> {
         Ok(())
     }
 
-    fn touch(&mut self, _id: u64, _now: Nanos) -> bool {
+    fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
         false
     }
 
-    fn lead(&mut self, _now: Nanos) {}
+    fn on_become_leader(&mut self, _now: Nanos) {}
 
-    fn due(&mut self, _now: Nanos, _limit: usize, _out: &mut Vec<(u8, Vec<u8>)>) {}
+    fn poll_due_commands(&mut self, _now: Nanos, _limit: usize, _out: &mut Vec<(u8, Vec<u8>)>) {}
 
-    fn next_due(&self) -> Nanos {
+    fn next_deadline(&self) -> Nanos {
         Nanos::MAX
     }
 }
@@ -263,23 +265,35 @@ mod tests {
         let envelope =
             Envelope { realm: RealmId::Register as u8, kind, session, request, ..Envelope::default() };
         let mut effects = Effects::default();
-        let _ = realm.apply(&Stamp::default(), &Command { envelope, payload }, &mut effects);
+        let _ = realm.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
         Reply::decode(&effects.reply).unwrap()
     }
 
     #[test]
     fn a_resend_gets_the_stored_reply_and_changes_nothing() {
         let mut realm = Registers::new();
-        assert_eq!(run(&mut realm, 7, 1, WRITE, &write(3, 50)), Reply::Done { before: 0, revision: 1 });
-        assert_eq!(run(&mut realm, 8, 1, SWAP, &swap(3, 50, 60)), Reply::Done { before: 50, revision: 2 });
+        assert_eq!(
+            run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)),
+            Reply::Done { previous: 0, revision: 1 }
+        );
+        assert_eq!(
+            run(&mut realm, 8, 1, SWAP, &encode_swap(3, 50, 60)),
+            Reply::Done { previous: 50, revision: 2 }
+        );
         let digest = realm.table().digest();
-        assert_eq!(run(&mut realm, 7, 1, WRITE, &write(3, 50)), Reply::Done { before: 0, revision: 1 });
+        assert_eq!(
+            run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)),
+            Reply::Done { previous: 0, revision: 1 }
+        );
         assert_eq!(realm.table().digest(), digest);
-        assert_eq!(run(&mut realm, 7, 2, SWAP, &swap(3, 1, 9)), Reply::Done { before: 60, revision: 2 });
-        assert_eq!(run(&mut realm, 7, 1, WRITE, &write(3, 50)), Reply::Stale);
+        assert_eq!(
+            run(&mut realm, 7, 2, SWAP, &encode_swap(3, 1, 9)),
+            Reply::Done { previous: 60, revision: 2 }
+        );
+        assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Stale);
         assert_eq!(run(&mut realm, 7, 3, WRITE, b"short"), Reply::Malformed);
         let mut out = Vec::new();
-        realm.read(&query(3), &mut out);
-        assert_eq!(Reply::decode(&out), Some(Reply::Done { before: 60, revision: 2 }));
+        realm.read(&encode_query(3), &mut out);
+        assert_eq!(Reply::decode(&out), Some(Reply::Done { previous: 60, revision: 2 }));
     }
 }

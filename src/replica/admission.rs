@@ -1,46 +1,46 @@
-//! Admission: which messages a replica accepts. Any handler may raise the epoch, and several send data to the caller, so this
-//! check comes before all of them.
+//! Admission decides which messages a replica accepts. It runs before every handler, because handlers can raise the epoch or send
+//! data to the sender.
 //!
-//! A replica accepts the messages of the members in its log. A node that was down during changes of members, or has just joined,
-//! does not know the members that it must elect and follow. Therefore candidates, and leaders that begin to send their log, show
-//! the newest configuration in their log. Anyone can forge that, so `claims` verifies it. A removed member has only an older
-//! configuration, and is shown the newer one.
+//! A replica accepts messages from the members in its log. But a node that missed membership changes, or has just joined, does
+//! not know the members that it must elect and follow. Candidates, and leaders that start replicating, therefore *advertise*
+//! their newest configuration. Anyone can forge an advertisement, so `claims` verifies it. A removed member that campaigns is
+//! sent the newer configuration.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
 
 use crate::Msg;
-use crate::claims::Claims;
+use crate::claims::MembershipClaims;
 use crate::core::{Effect, Replica};
 
-/// An election raises the epoch by one, so no series of elections explains a larger leap.
-const EPOCH_LEAP: u64 = 1 << 32;
-/// Refusals are logged at most once in this time, with their number.
-const LOG_EVERY: Nanos = Nanos(60_000_000_000);
+/// The largest plausible increase of the epoch. Each election raises the epoch by only one.
+const EPOCH_JUMP_MAX: u64 = 1 << 32;
+/// The minimum interval between log lines about rejected messages.
+const LOG_INTERVAL: Nanos = Nanos(60_000_000_000);
 
-/// The place of a configuration in a log. Of two logs, the one with the later place has the newer configuration.
-pub(super) type ConfigPoint = (Epoch, Index);
+/// The position of a configuration in a log. Across logs, the greater position has the newer configuration.
+pub(super) type ConfigPosition = (Epoch, Index);
 
-/// The last configuration that a node has shown: its place, and the node's role in it.
+/// The configuration that a node last advertised, and that node's role in it.
 #[derive(Clone, Debug)]
-pub(super) struct Shown {
-    pub place: ConfigPoint,
+pub(super) struct AdvertisedConfig {
+    pub position: ConfigPosition,
     pub role: Option<Role>,
     /// The configuration itself, if the node was a member when it sent it.
     pub config: Option<Membership>,
-    /// It does not name this node.
-    lacks_me: bool,
+    /// Whether the configuration omits the local node.
+    excludes_self: bool,
 }
 
-/// The membership according to other nodes, and the count of refused messages.
+/// The membership as other nodes report it, and the count of rejected messages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Admission {
-    /// The newest configuration that an accepted node has shown: its place, which only grows, and its members.
-    newest_shown: (ConfigPoint, Vec<Member>),
-    pub claims: Claims,
+    /// The position and members of the newest configuration that an accepted node has advertised. The position never decreases.
+    newest_advertised: (ConfigPosition, Vec<Member>),
+    pub claims: MembershipClaims,
     removed: bool,
-    /// The number of messages refused since the last log line, and the time of that line.
-    refused: u64,
+    /// The number of messages rejected since `logged_at`.
+    rejected_count: u64,
     logged_at: Option<Nanos>,
 }
 
@@ -50,156 +50,163 @@ impl Admission {
         self.removed
     }
 
-    /// The index of the newest configuration that another node has shown.
-    pub fn newest_shown_at(&self) -> Index {
-        self.newest_shown.0.1
+    /// The index of the newest configuration that another node has advertised.
+    pub fn newest_advertised_index(&self) -> Index {
+        self.newest_advertised.0.1
     }
 
-    /// Counts a refused message. If a log line is due, returns the number of refusals since the last one.
-    fn count_refusal(&mut self, now: Nanos) -> Option<u64> {
-        self.refused += 1;
-        self.logged_at.is_none_or(|at| now.since(at) >= LOG_EVERY).then(|| {
+    /// Counts a rejected message. If a log line is due, returns the number of rejections since the previous line.
+    fn count_rejection(&mut self, now: Nanos) -> Option<u64> {
+        self.rejected_count += 1;
+        self.logged_at.is_none_or(|time| now.since(time) >= LOG_INTERVAL).then(|| {
             self.logged_at = Some(now);
-            std::mem::take(&mut self.refused)
+            std::mem::take(&mut self.rejected_count)
         })
     }
 }
 
 impl Replica {
     /// Whether this message is accepted from this sender.
-    pub(super) fn admits(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> bool {
-        if self.is_refused(sender) {
+    pub(super) fn admit(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> bool {
+        if self.is_rejected(sender) {
             return false;
         }
         if planted::is(Bug::HearStrangers) {
             return true;
         }
         if let Some(epoch) =
-            msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_LEAP))
+            msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_JUMP_MAX))
         {
             let promised = self.promised();
-            return self.ignore(now, sender, || {
+            return self.reject(now, sender, || {
                 format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
             });
         }
         // A removed member may have the last copy of a lost batch. The batch's hash can be forged, so the operator must trust it.
-        let is_repair = matches!(msg, Msg::Have { batch } if self.log.mends(batch));
+        let is_repair = matches!(msg, Msg::BatchResponse { batch } if self.log.can_repair_with(batch));
         if is_repair && (!self.verifies_keys() || self.is_trusted_peer(now, sender)) {
             return true;
         }
-        if let Err(why) = self.check_key(now, sender, msg) {
-            return self.ignore_unconfirmed(now, sender, why);
+        if let Err(reason) = self.check_key(now, sender, msg) {
+            return self.reject_unconfirmed(now, sender, reason);
         }
-        let campaigns = matches!(msg, Msg::PreVote { .. } | Msg::Vote(_));
-        let may = |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !campaigns);
+        let is_vote_request = matches!(msg, Msg::PreVote { .. } | Msg::Vote(_));
+        let is_allowed =
+            |role: Option<Role>| role.is_some_and(|role| role == Role::Voter || !is_vote_request);
         if matches!(msg, Msg::Membership { .. })
-            || may(self.config().role(sender))
-            || may(self.role_in_force(sender))
+            || is_allowed(self.config().role(sender))
+            || is_allowed(self.previous_role(sender))
         {
             return true;
         }
-        let newest = self.config_place();
+        let local_position = self.config_position();
         // Messages on behalf of clients are accepted only from the members in this log.
         let is_for_clients = matches!(
             msg,
             Msg::Forward { .. }
-                | Msg::Touches { .. }
-                | Msg::Gone { .. }
+                | Msg::KeepAlives { .. }
+                | Msg::Expired { .. }
                 | Msg::Digest { .. }
-                | Msg::Change { .. }
-                | Msg::Changed { .. }
-                | Msg::AskLeaf { .. }
-                | Msg::HaveLeaf { .. }
+                | Msg::MemberChange { .. }
+                | Msg::MemberChangeResult { .. }
+                | Msg::LeafRequest { .. }
+                | Msg::LeafResponse { .. }
         );
         if !is_for_clients
             && !planted::is(Bug::DeafToNewMembers)
-            && self.admits_new_member(now, sender, msg, may)
+            && self.admit_new_member(now, sender, msg, is_allowed)
         {
             return true;
         }
-        if may(self.claimed_role(sender)) {
-            let why = "it claims to be a new member, and no known member has confirmed that. If you have added it, restart this \
+        if is_allowed(self.claimed_role(sender)) {
+            let reason = "it claims to be a new member, and no known member has confirmed that. If you have added it, restart this \
                        node with its peer address in `trusted-peers`. Otherwise replace the peer secret or revoke its certificate";
-            return self.ignore_unconfirmed(now, sender, why);
+            return self.reject_unconfirmed(now, sender, reason);
         }
         if is_repair {
-            let why = "it offers a batch that this node has lost, but is not a member. If no member has a copy and you trust it, \
+            let reason = "it offers a batch that this node has lost, but is not a member. If no member has a copy and you trust it, \
                        restart this node with its peer address in `trusted-peers`";
-            return self.ignore_unconfirmed(now, sender, why);
+            return self.reject_unconfirmed(now, sender, reason);
         }
-        if campaigns {
-            self.show_membership(sender.id);
+        if is_vote_request {
+            self.send_membership(sender.id);
         }
-        let (at, what) = (newest.1, if campaigns { "a voter" } else { "a member" });
-        self.ignore(now, sender, || {
-            format!("it is not {what} in the configuration at {at}; if it was removed or its disk replaced, stop it")
+        let (index, required_role) = (local_position.1, if is_vote_request { "a voter" } else { "a member" });
+        self.reject(now, sender, || {
+            format!("it is not {required_role} in the configuration at {index}; if it was removed or its disk replaced, stop it")
         })
     }
 
-    /// Whether some configuration in this log names the node, or a newer one that it or a member has shown.
-    pub fn may_know(&self, sender: MemberId) -> bool {
+    /// Whether `sender` is in any configuration of this log, or in a newer one advertised by itself or by a member.
+    pub fn is_possible_member(&self, sender: MemberId) -> bool {
         self.claimed_role(sender).is_some()
             || self.confirmed_roles(sender).next().is_some()
-            || self.log.configs().iter().any(|(_, config)| config.names(sender))
+            || self.log.configs().iter().any(|(_, config)| config.contains(sender))
     }
 
-    /// The nodes to connect to: all peers, and the members by a newer configuration that another node has shown.
-    pub fn contacts(&self) -> Vec<&Member> {
-        let mut all = self.other_members();
-        let (place, members) = &self.admission.newest_shown;
+    /// The nodes to connect to. These are the peers and the members of a newer advertised configuration.
+    pub fn connect_targets(&self) -> Vec<&Member> {
+        let mut targets = self.other_members();
+        let (position, members) = &self.admission.newest_advertised;
         let is_new = |member: &&Member| {
-            *place > self.config_place()
-                && member.id != self.options.me
-                && !all.iter().any(|old| old.id == member.id)
+            *position > self.config_position()
+                && member.id != self.options.node_id
+                && !targets.iter().any(|old| old.id == member.id)
         };
-        let more: Vec<&Member> = members.iter().filter(is_new).collect();
-        all.extend(more);
-        all
+        let new_members: Vec<&Member> = members.iter().filter(is_new).collect();
+        targets.extend(new_members);
+        targets
     }
 
-    /// The node's role in the configurations in force before the newest: the newest of these that names it counts.
-    pub(super) fn role_in_force(&self, sender: MemberId) -> Option<Role> {
-        let since = self.log.config_of(self.commit).0;
-        let mut in_force = self.log.configs().iter().rev().skip(1).take_while(|(at, _)| *at >= since);
-        in_force.find_map(|(_, config)| config.role(sender))
+    /// The sender's most recent role in the older configurations that are still in effect, back to the last committed one.
+    pub(super) fn previous_role(&self, sender: MemberId) -> Option<Role> {
+        let first_index = self.log.config_for(self.commit).0;
+        let mut active_configs =
+            self.log.configs().iter().rev().skip(1).take_while(|(index, _)| *index >= first_index);
+        active_configs.find_map(|(_, config)| config.role(sender))
     }
 
-    /// Counts a refusal, and now and then logs a line for the operator. Returns false.
-    fn ignore(&mut self, now: Nanos, sender: MemberId, why: impl FnOnce() -> String) -> bool {
-        self.counts.strangers += 1;
-        if let Some(count) = self.admission.count_refusal(now) {
-            self.out
-                .push(Effect::Tell(format!("ignoring node {sender}: {} (messages ignored: {count})", why())));
+    /// Counts a rejected message and logs it with rate limiting. Always returns false.
+    fn reject(&mut self, now: Nanos, sender: MemberId, reason: impl FnOnce() -> String) -> bool {
+        self.stats.outsider_messages += 1;
+        if let Some(count) = self.admission.count_rejection(now) {
+            self.effects.push(Effect::Log(format!(
+                "ignoring node {sender}: {} (messages ignored: {count})",
+                reason()
+            )));
         }
         false
     }
 
-    /// Like `ignore`, and asks for a confirmation. It logs only if that is overdue, because every new member begins unconfirmed.
-    fn ignore_unconfirmed(&mut self, now: Nanos, sender: MemberId, why: &str) -> bool {
-        if self.inquire(now) {
-            return self.ignore(now, sender, || why.into());
+    /// Like `reject`, and asks for a confirmation. It logs only if that is overdue, because every new member begins unconfirmed.
+    fn reject_unconfirmed(&mut self, now: Nanos, sender: MemberId, reason: &str) -> bool {
+        if self.query_membership(now) {
+            return self.reject(now, sender, || reason.into());
         }
-        self.counts.strangers += 1;
+        self.stats.outsider_messages += 1;
         false
     }
 
-    /// Finds out whether this node was a member and has been removed. Either its own log has the committed removal, or most
-    /// of the other voters in its configuration say so, since a removed node may never learn that the removal was committed.
-    /// Strangers do not count: under `quorate etcd` they could end the process.
-    pub(super) fn notice_removal(&mut self) {
-        let (me, newest) = (self.member_id(), self.config_place());
-        let confirms = |voter: &Member| {
+    /// Detects that this node has been removed. A removed node may never learn that its removal was committed, so it also trusts
+    /// a majority of the other voters in its configuration. Non-members do not count, because under `quorate etcd` a removal
+    /// terminates the process.
+    pub(super) fn detect_removal(&mut self) {
+        let (self_id, local_position) = (self.member_id(), self.config_position());
+        let confirms_removal = |voter: &Member| {
             let sender = MemberId { id: voter.id, incarnation: voter.incarnation };
-            self.incarnations.shown(sender).is_some_and(|shown| shown.lacks_me && shown.place >= newest)
+            self.incarnations
+                .advertised(sender)
+                .is_some_and(|advertised| advertised.excludes_self && advertised.position >= local_position)
         };
-        let others: Vec<bool> =
-            self.config().voters().filter(|voter| voter.id != me.id).map(confirms).collect();
-        let is_decided = !self.config().names(me) && newest.1 <= self.commit
-            || 2 * others.iter().filter(|confirms| **confirms).count() > others.len();
-        let was_member = || self.log.configs().iter().any(|(_, config)| config.names(me));
-        let is_removed = is_decided && (self.admission.removed || was_member());
+        let confirmations: Vec<bool> =
+            self.config().voters().filter(|voter| voter.id != self_id.id).map(confirms_removal).collect();
+        let is_confirmed = !self.config().contains(self_id) && local_position.1 <= self.commit
+            || 2 * confirmations.iter().filter(|confirms_removal| **confirms_removal).count()
+                > confirmations.len();
+        let was_member = || self.log.configs().iter().any(|(_, config)| config.contains(self_id));
+        let is_removed = is_confirmed && (self.admission.removed || was_member());
         if is_removed && !self.admission.removed {
-            self.out.push(Effect::Tell(
+            self.effects.push(Effect::Log(
                 "this node has been removed from the cluster, and the members ignore it: stop it. To join again it needs a \
                  new data directory"
                     .into(),
@@ -208,20 +215,20 @@ impl Replica {
         self.admission.removed = is_removed;
     }
 
-    /// The place of the newest configuration. For one that the snapshot covers, the snapshot's epoch is used: no log has an
-    /// older epoch after it.
-    pub(super) fn config_place(&self) -> ConfigPoint {
-        let (at, base) = (self.log.config_at(), self.log.base());
-        let epoch = if at > base.index { self.log.epoch(at) } else { None };
-        (epoch.unwrap_or(base.epoch), at)
+    /// The position of the newest configuration. If the snapshot covers it, the snapshot's epoch is used, because no later batch
+    /// in any log has an older epoch.
+    pub(super) fn config_position(&self) -> ConfigPosition {
+        let (index, base) = (self.log.config_index(), self.log.base());
+        let epoch = if index > base.index { self.log.epoch(index) } else { None };
+        (epoch.unwrap_or(base.epoch), index)
     }
 
-    /// Sends the newest configuration. The founding one is not sent: every disk has it, and it is newer than none.
-    pub(super) fn show_membership(&mut self, to: NodeId) {
-        let (epoch, at) = self.config_place();
-        if at.0 > 0 {
+    /// Advertises the newest configuration. Skips the founding configuration, which cannot be newer than the receiver's.
+    pub(super) fn send_membership(&mut self, to: NodeId) {
+        let (epoch, index) = self.config_position();
+        if index.0 > 0 {
             let config = self.config().clone();
-            self.send(to, Msg::Membership { epoch, at, config });
+            self.send(to, Msg::Membership { epoch, index, config });
         }
     }
 
@@ -229,29 +236,33 @@ impl Replica {
         &mut self,
         now: Nanos,
         sender: MemberId,
-        place: ConfigPoint,
+        position: ConfigPosition,
         config: &Membership,
     ) {
-        let lacks_me = !config.names(self.member_id());
-        let (role, kept) = (config.role(sender), self.is_in_force(sender).then(|| config.clone()));
-        self.note_shown(sender, Shown { place, role, config: kept, lacks_me });
-        self.notice_removal();
-        if place > self.config_place().max(self.admission.newest_shown.0)
-            && config.names(sender)
-            && (self.confirmed_roles(sender).next().is_some() || self.accepts_claim(now, sender))
+        let excludes_self = !config.contains(self.member_id());
+        let (role, trusted_config) =
+            (config.role(sender), self.is_active_member(sender).then(|| config.clone()));
+        self.record_advertised_config(
+            sender,
+            AdvertisedConfig { position, role, config: trusted_config, excludes_self },
+        );
+        self.detect_removal();
+        if position > self.config_position().max(self.admission.newest_advertised.0)
+            && config.contains(sender)
+            && (self.confirmed_roles(sender).next().is_some() || self.accept_claim(now, sender))
         {
-            self.admission.newest_shown = (place, config.members().to_vec());
+            self.admission.newest_advertised = (position, config.members().to_vec());
         }
-        let me = self.member_id();
-        if place > self.config_place()
-            && self.config().names(me)
-            && !config.names(me)
+        let self_id = self.member_id();
+        if position > self.config_position()
+            && self.config().contains(self_id)
+            && !config.contains(self_id)
             && !self.admission.removed
         {
-            let at = place.1;
-            self.ignore(now, sender, || {
+            let index = position.1;
+            self.reject(now, sender, || {
                 format!(
-                    "its configuration at {at} does not include this node; if this node was removed, stop it"
+                    "its configuration at {index} does not include this node; if this node was removed, stop it"
                 )
             });
         }

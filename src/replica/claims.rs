@@ -15,11 +15,11 @@ use crate::Msg;
 use crate::core::{Effect, Replica};
 
 /// The time that other nodes have for their responses, and the time after which those expire, in election timeouts.
-const ANSWER_WITHIN: u64 = 2;
-const INQUIRY_LASTS: u64 = 10;
+const RESPONSE_WAIT_TIMEOUTS: u64 = 2;
+const QUERY_TTL_TIMEOUTS: u64 = 10;
 
 /// Builds that do not know this feature level neither confirm new members nor verify them.
-const LEVEL: u16 = 4;
+const CLAIMS_FEATURE_LEVEL: u16 = 4;
 
 /// The response from an address that this node has dialled. Release 0.3.0 reports no keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub enum KeyReport {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Claims {
-    inquiry: Option<Inquiry>,
+pub(super) struct MembershipClaims {
+    query: Option<MembershipQuery>,
     /// The new member that this node has accepted as the leader of this epoch, and its key. It stays accepted while this node
     /// replays the configurations before its addition.
     leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
@@ -40,16 +40,16 @@ pub(super) struct Claims {
     /// Whether any trusted peer has reported keys. `None` until one has responded.
     cluster_has_keys: Option<bool>,
     /// The time of the latest report of each trusted peer, its key and its members.
-    trusted: Vec<(String, Nanos, Option<Fingerprint>, Membership)>,
+    trusted_reports: Vec<(String, Nanos, Option<Fingerprint>, Membership)>,
     /// The keys at the addresses of the members without a recorded key.
-    dialled: Vec<(NodeId, String, Option<Fingerprint>)>,
+    dialled_keys: Vec<(NodeId, String, Option<Fingerprint>)>,
 }
 
 /// A round of requests for configurations and keys.
 #[derive(Clone, Copy, Debug)]
-struct Inquiry {
-    began_at: Nanos,
-    repeat_at: Nanos,
+struct MembershipQuery {
+    started_at: Nanos,
+    retry_at: Nanos,
 }
 
 impl Replica {
@@ -71,69 +71,73 @@ impl Replica {
         let claims = &mut self.admission.claims;
         match report {
             KeyReport::Member { id, address, key } => {
-                let found = (id, address, key);
-                if !claims.dialled.contains(&found) {
-                    claims.dialled.retain(|old| (old.0, &old.1) != (id, &found.1));
-                    claims.dialled.push(found);
-                    self.out.push(Effect::Disconnect(id));
+                let entry = (id, address, key);
+                if !claims.dialled_keys.contains(&entry) {
+                    claims.dialled_keys.retain(|old| (old.0, &old.1) != (id, &entry.1));
+                    claims.dialled_keys.push(entry);
+                    self.effects.push(Effect::Disconnect(id));
                     self.update_claims();
                 }
             }
             KeyReport::Trusted { address, key, members } => {
                 let has_keys = (!members.members().is_empty()).then(|| members.has_keys());
                 claims.cluster_has_keys = claims.cluster_has_keys.max(has_keys);
-                claims.trusted.retain(|(old, ..)| *old != address);
-                claims.trusted.push((address, now, key, members));
+                claims.trusted_reports.retain(|(old, ..)| *old != address);
+                claims.trusted_reports.push((address, now, key, members));
             }
         }
     }
 
     /// At the start: a founder has its configuration from the operator.
-    pub(super) fn recognize_founder(&mut self) {
-        let me = self.member_id();
-        self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(me));
+    pub(super) fn detect_founder(&mut self) {
+        let member_id = self.member_id();
+        self.admission.claims.has_joined =
+            self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
     }
 
     /// Forgets what the log now records, so that it does not outlast a member's removal.
     pub(super) fn update_claims(&mut self) {
         let mut claims = std::mem::take(&mut self.admission.claims);
-        let records = |config: &Membership, node: MemberId| {
+        let is_recorded = |config: &Membership, node: MemberId| {
             config.member(node.id).is_some_and(|member| member.incarnation == node.incarnation)
         };
-        claims.has_joined |= self.log.configs().iter().any(|(_, config)| records(config, self.member_id()));
-        claims.leader.take_if(|(leader, ..)| claims.has_joined && records(self.config(), *leader));
-        claims.dialled.retain(|(id, address, _)| {
+        claims.has_joined |=
+            self.log.configs().iter().any(|(_, config)| is_recorded(config, self.member_id()));
+        claims.leader.take_if(|(leader, ..)| claims.has_joined && is_recorded(self.config(), *leader));
+        claims.dialled_keys.retain(|(id, address, _)| {
             self.members_without_keys().any(|member| member.id == *id && member.address == *address)
         });
         self.admission.claims = claims;
     }
 
-    /// Whether a configuration in force in this log names the node.
-    pub(super) fn is_in_force(&self, node: MemberId) -> bool {
-        self.config().names(node) || self.role_in_force(node).is_some()
+    /// Whether `node` is in a configuration of this log that is still in effect.
+    pub(super) fn is_active_member(&self, node: MemberId) -> bool {
+        self.config().contains(node) || self.previous_role(node).is_some()
     }
 
     /// The members of all configurations in force, beginning with the newest.
-    fn members_in_force(&self) -> impl Iterator<Item = &Member> {
-        let since = self.log.config_of(self.commit).0;
-        let configs = self.log.configs().iter().rev().take_while(move |(at, _)| *at >= since);
+    fn active_members(&self) -> impl Iterator<Item = &Member> {
+        let committed_index = self.log.config_for(self.commit).0;
+        let configs = self.log.configs().iter().rev().take_while(move |(index, _)| *index >= committed_index);
         configs.flat_map(|(_, config)| config.members())
     }
 
     fn members_without_keys(&self) -> impl Iterator<Item = &Member> {
-        self.members_in_force().filter(|member| member.key.is_none() && member.id != self.options.me)
+        self.active_members().filter(|member| member.key.is_none() && member.id != self.options.node_id)
     }
 
     /// Whether the node is a member in this log, and has proved that member's key.
     pub(super) fn has_member_key(&self, node: MemberId) -> bool {
         let key = self.incarnations.key(node);
         let is_at_address = |member: &Member| {
-            self.admission.claims.dialled.iter().any(|(id, address, found)| {
-                *id == member.id && *address == member.address && (found.is_none() || *found == key)
+            self.admission.claims.dialled_keys.iter().any(|(id, address, dialled_key)| {
+                *id == member.id
+                    && *address == member.address
+                    && (dialled_key.is_none() || *dialled_key == key)
             })
         };
-        self.members_in_force()
-            .filter(|member| member.id == node.id && member.is(node.incarnation))
+        self.active_members()
+            .filter(|member| member.id == node.id && member.has_incarnation(node.incarnation))
             .any(|member| if member.key.is_some() { member.key == key } else { is_at_address(member) })
     }
 
@@ -149,8 +153,9 @@ impl Replica {
                             current members in `members` or `trusted-peers`, and check that this node reaches them",
                 );
             }
-            self.note_new_leader(sender, msg);
-        } else if !self.has_member_key(sender) && self.is_in_force(sender) && !self.is_new_leader(sender) {
+            self.record_new_leader(sender, msg);
+        } else if !self.has_member_key(sender) && self.is_active_member(sender) && !self.is_new_leader(sender)
+        {
             return Err(
                 "the node at that member's address has another key, or does not respond; check the address",
             );
@@ -160,72 +165,84 @@ impl Replica {
 
     /// Whether the node is the accepted leader, or a trusted peer has recently reported its key.
     fn is_trusted(&self, now: Nanos, node: MemberId) -> bool {
-        let confirms = |(_, at, _, members): &(_, Nanos, _, Membership)| {
+        let confirms = |(_, reported_at, _, members): &(_, Nanos, _, Membership)| {
             let key = members.member(node.id).and_then(|member| member.key);
-            now.since(*at) < self.inquiry_lasts() && key.is_some() && key == self.incarnations.key(node)
+            now.since(*reported_at) < self.query_ttl() && key.is_some() && key == self.incarnations.key(node)
         };
-        self.is_new_leader(node) || self.admission.claims.trusted.iter().any(confirms)
+        self.is_new_leader(node) || self.admission.claims.trusted_reports.iter().any(confirms)
     }
 
     /// Whether the node itself has recently responded at the address of a trusted peer.
     pub(super) fn is_trusted_peer(&self, now: Nanos, node: MemberId) -> bool {
-        let mut recent =
-            self.admission.claims.trusted.iter().filter(|(_, at, ..)| now.since(*at) < self.inquiry_lasts());
-        recent.any(|(_, _, key, _)| key.is_some() && *key == self.incarnations.key(node))
+        let mut recent_reports = self
+            .admission
+            .claims
+            .trusted_reports
+            .iter()
+            .filter(|(_, reported_at, ..)| now.since(*reported_at) < self.query_ttl());
+        recent_reports.any(|(_, _, key, _)| key.is_some() && *key == self.incarnations.key(node))
     }
 
     fn is_new_leader(&self, node: MemberId) -> bool {
         self.admission.claims.leader == Some((node, self.incarnations.key(node), self.promised()))
     }
 
-    fn note_new_leader(&mut self, sender: MemberId, msg: &Msg) {
-        if matches!(msg, Msg::Append(_) | Msg::Offer { leads: true, .. })
+    fn record_new_leader(&mut self, sender: MemberId, msg: &Msg) {
+        if matches!(msg, Msg::Append(_) | Msg::SnapshotOffer { is_leader: true, .. })
             && let Some(epoch) = msg.epoch().filter(|epoch| *epoch >= self.promised())
         {
             self.admission.claims.leader = Some((sender, self.incarnations.key(sender), epoch));
         }
     }
 
-    /// The node's role in a newer configuration that it has shown itself.
+    /// The role that `node` claims in a newer configuration that it has advertised itself.
     pub(super) fn claimed_role(&self, node: MemberId) -> Option<Role> {
-        self.incarnations.shown(node).filter(|shown| shown.place > self.config_place())?.role
+        self.incarnations
+            .advertised(node)
+            .filter(|advertised| advertised.position > self.config_position())?
+            .role
     }
 
-    /// The node's roles in the newer configurations that current members have shown.
+    /// The roles of `node` in newer configurations that current members have advertised.
     pub(super) fn confirmed_roles(&self, node: MemberId) -> impl Iterator<Item = Role> {
-        self.incarnations.all_shown().filter_map(move |(by, shown)| {
-            let member = shown.config.as_ref()?.member(node.id)?;
+        self.incarnations.all_advertised().filter_map(move |(sender, advertised)| {
+            let member = advertised.config.as_ref()?.member(node.id)?;
             let has_key =
                 member.key.map_or(!self.verifies_keys(), |key| Some(key) == self.incarnations.key(node));
-            let counts = shown.place > self.config_place() && self.is_in_force(by);
-            (counts && member.is(node.incarnation) && has_key).then_some(member.role)
+            let is_trusted = advertised.position > self.config_position() && self.is_active_member(sender);
+            (is_trusted && member.has_incarnation(node.incarnation) && has_key).then_some(member.role)
         })
     }
 
-    /// Whether a newer configuration permits this message. `may` says which roles may send it.
-    pub(super) fn admits_new_member(
+    /// Whether a newer configuration permits this message. `is_allowed` tests whether a role may send it.
+    pub(super) fn admit_new_member(
         &mut self,
         now: Nanos,
         sender: MemberId,
         msg: &Msg,
-        may: impl Fn(Option<Role>) -> bool,
+        is_allowed: impl Fn(Option<Role>) -> bool,
     ) -> bool {
-        let wants_data =
-            matches!(msg, Msg::Ask { .. } | Msg::Need { .. } | Msg::Want { .. } | Msg::Pull { .. });
-        let is_admitted = self.confirmed_roles(sender).any(|role| may(Some(role)))
-            || may(self.claimed_role(sender)) && self.accepts_claim(now, sender) && !wants_data;
+        let is_data_request = matches!(
+            msg,
+            Msg::BatchRequest { .. }
+                | Msg::SnapshotRequest { .. }
+                | Msg::FetchSnapshot { .. }
+                | Msg::FetchDelta { .. }
+        );
+        let is_admitted = self.confirmed_roles(sender).any(|role| is_allowed(Some(role)))
+            || is_allowed(self.claimed_role(sender)) && self.accept_claim(now, sender) && !is_data_request;
         if is_admitted {
-            self.note_new_leader(sender, msg);
+            self.record_new_leader(sender, msg);
         }
         is_admitted
     }
 
     /// Whether this node accepts a claim that no known member has confirmed. Asks the members about it, if necessary.
-    pub(super) fn accepts_claim(&mut self, now: Nanos, sender: MemberId) -> bool {
+    pub(super) fn accept_claim(&mut self, now: Nanos, sender: MemberId) -> bool {
         if self.is_trusted(now, sender) {
             return true;
         }
-        let is_overdue = self.inquire(now);
+        let is_overdue = self.query_membership(now);
         !self.verifies_keys() || is_overdue && !self.is_leader_alive(now) && self.has_old_voter()
     }
 
@@ -233,40 +250,41 @@ impl Replica {
     fn has_old_voter(&self) -> bool {
         let is_old = |voter: &Member| {
             let node = MemberId { id: voter.id, incarnation: voter.incarnation };
-            (1..LEVEL).contains(&self.incarnations.newest(node)) && self.has_member_key(node)
+            (1..CLAIMS_FEATURE_LEVEL).contains(&self.incarnations.max_level(node))
+                && self.has_member_key(node)
         };
-        self.level < LEVEL && self.config().voters().any(is_old)
+        self.feature_level < CLAIMS_FEATURE_LEVEL && self.config().voters().any(is_old)
     }
 
-    fn inquiry_lasts(&self) -> Nanos {
-        Nanos(INQUIRY_LASTS * self.options.timing.patience.0)
+    fn query_ttl(&self) -> Nanos {
+        Nanos(QUERY_TTL_TIMEOUTS * self.options.timing.election_timeout.0)
     }
 
-    fn inquiry(&self, now: Nanos) -> Option<Inquiry> {
-        self.admission.claims.inquiry.filter(|inquiry| now.since(inquiry.began_at) < self.inquiry_lasts())
+    fn active_query(&self, now: Nanos) -> Option<MembershipQuery> {
+        self.admission.claims.query.filter(|query| now.since(query.started_at) < self.query_ttl())
     }
 
     /// Requests configurations and keys, at most once per heartbeat. Returns whether the responses are overdue.
-    pub(super) fn inquire(&mut self, now: Nanos) -> bool {
-        let Inquiry { began_at, repeat_at } =
-            self.inquiry(now).unwrap_or(Inquiry { began_at: now, repeat_at: now });
-        if now >= repeat_at {
-            let repeat_at = now.plus(self.options.timing.heartbeat);
-            self.admission.claims.inquiry = Some(Inquiry { began_at, repeat_at });
-            (0..self.peers.len()).for_each(|at| self.send(self.peers[at].id, Msg::AskMembership));
+    pub(super) fn query_membership(&mut self, now: Nanos) -> bool {
+        let MembershipQuery { started_at, retry_at } =
+            self.active_query(now).unwrap_or(MembershipQuery { started_at: now, retry_at: now });
+        if now >= retry_at {
+            let retry_at = now.plus(self.options.timing.heartbeat);
+            self.admission.claims.query = Some(MembershipQuery { started_at, retry_at });
+            (0..self.peers.len()).for_each(|index| self.send(self.peers[index].id, Msg::MembershipRequest));
             if self.verifies_keys() {
                 let members = self.members_without_keys().filter(|_| !self.is_joining());
                 let members = members.map(|member| (member.id, member.address.clone())).collect();
-                self.out.push(Effect::LookUpKeys { members });
+                self.effects.push(Effect::LookUpKeys { members });
             }
         }
-        now.since(began_at).0 >= ANSWER_WITHIN * self.options.timing.patience.0
+        now.since(started_at).0 >= RESPONSE_WAIT_TIMEOUTS * self.options.timing.election_timeout.0
     }
 
-    /// Repeats the request of the current inquiry on a new connection.
-    pub(super) fn repeat_inquiry(&mut self, now: Nanos, to: NodeId) {
-        if self.inquiry(now).is_some() && self.peer(to).is_some() {
-            self.send(to, Msg::AskMembership);
+    /// Resends the active query's request after a reconnection.
+    pub(super) fn resend_membership_query(&mut self, now: Nanos, to: NodeId) {
+        if self.active_query(now).is_some() && self.peer(to).is_some() {
+            self.send(to, Msg::MembershipRequest);
         }
     }
 }

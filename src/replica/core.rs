@@ -2,25 +2,25 @@
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
-use quorate_journal::parcel::{Base, Marks, StoreIn};
-use quorate_journal::{Batch, Builder};
+use quorate_journal::message::{Base, HardState, StoreIn};
+use quorate_journal::{Batch, BatchBuilder};
 
 use crate::admission::Admission;
-use crate::counts::Counts;
+use crate::deadlock::DataLoss;
 use crate::election::Ballot;
-use crate::impasse::Losses;
 use crate::incarnations::Incarnations;
-use crate::install::Install;
+use crate::install::SnapshotInstall;
 use crate::leader::LeaderState;
 use crate::lease::LeaseContact;
 use crate::log::Log;
-use crate::member::config_of;
+use crate::member::decode_config;
 use crate::parts::{
-    BatchRequests, Disk, ElectionTimer, Following, ForwardedReads, Promise, Retention, Snapshots, Space,
-    Superblock,
+    BatchRequests, DiskState, ElectionTimer, FollowerState, ForwardedReads, Promise, Retention, Snapshots,
+    SpaceState, SuperblockState,
 };
 use crate::peer::Peers;
-use crate::{Found, Msg, Options};
+use crate::stats::ReplicaStats;
+use crate::{Msg, Options, RecoveredState};
 
 /// Requests to the caller, to be carried out in order.
 #[derive(Clone, Debug)]
@@ -32,41 +32,41 @@ pub enum Effect {
     Store(StoreIn),
     /// Every batch up to here is committed.
     Committed(Index),
-    /// This node now leads; cluster time starts here.
-    Leading {
+    /// This node has become leader and now advances the cluster time.
+    BecameLeader {
         epoch: Epoch,
     },
     /// This node now follows `leader`; `None` during an election.
-    Following {
+    BecameFollower {
         leader: Option<NodeId>,
     },
-    /// The linearizable reads with this id may be answered at this index.
+    /// The linearizable reads with this id may be served once `index` is applied.
     ReadReady {
         id: u64,
         index: Index,
     },
-    /// No leader could confirm these reads; ask again.
+    /// No leader could confirm these reads. The caller should retry them.
     ReadFailed {
         id: u64,
     },
-    /// Apply must write the checkpoint at this base from a peer's difference. The caller then calls `on_receiving`.
-    Receive(Base),
-    /// The next part of that difference.
-    Part(Vec<u8>),
-    /// A fetched snapshot is on this disk: apply must load it, and the caller then calls `on_loaded`.
-    Load {
+    /// The apply stage must build the checkpoint at this base from a peer's delta. The caller then calls `on_ready_for_delta`.
+    ReceiveDelta(Base),
+    /// The next part of the delta that is being received.
+    DeltaPart(Vec<u8>),
+    /// The apply stage must load a fetched snapshot from disk. The caller then calls `on_snapshot_loaded`.
+    LoadSnapshot {
         base: Base,
         length: u64,
     },
-    /// The log now starts at this snapshot; older snapshots may be deleted once the superblock says so.
+    /// The log now starts at `base`. The `obsolete` snapshots may be deleted once the superblock records the new base.
     Rebased {
         base: Base,
-        old: Vec<Index>,
+        obsolete: Vec<Index>,
     },
     /// This snapshot is no longer needed.
-    Drop(Index),
-    /// Discard what was fetched of this snapshot. A file for it that the disk had before stays.
-    Discard(Index),
+    RemoveSnapshot(Index),
+    /// Discard the fetched copy of this snapshot. An earlier local file for the same index is kept.
+    DiscardSnapshot(Index),
     /// Dial these members and the trusted peers, and pass their responses to `on_key_report`.
     LookUpKeys {
         members: Vec<(NodeId, String)>,
@@ -74,10 +74,10 @@ pub enum Effect {
     /// Close the connections from this node. It then sends again what was ignored before its key was known.
     Disconnect(NodeId),
     /// A line for the operator's log.
-    Tell(String),
+    Log(String),
     /// A problem that the operator must see. The node keeps trying.
     Alarm(String),
-    /// As `Alarm`, and the node stops.
+    /// Like `Alarm`, but the node must stop.
     Halt(String),
 }
 
@@ -88,7 +88,7 @@ pub(super) enum State {
     },
     /// Collecting pre-votes.
     PreCandidate(Ballot),
-    /// Asking for votes, or, if this log has unknown slots, only for promises.
+    /// Requesting votes, or only promises if the local log has unknown slots.
     Candidate(Ballot),
     Leader(LeaderState),
 }
@@ -104,20 +104,20 @@ pub struct Replica {
     // Elections.
     pub(super) state: State,
     pub(super) promise: Promise,
-    pub(super) following: Following,
+    pub(super) follower: FollowerState,
     pub(super) timer: ElectionTimer,
     pub(super) lease_contact: LeaseContact,
 
     // The log and its storage.
     pub(super) log: Log,
     pub(super) commit: Index,
-    pub(super) disk: Disk,
-    pub(super) superblock: Superblock,
-    pub(super) space: Space,
+    pub(super) disk: DiskState,
+    pub(super) superblock: SuperblockState,
+    pub(super) space: SpaceState,
     pub(super) snapshots: Snapshots,
     pub(super) retention: Retention,
-    pub(super) install: Option<Install>,
-    pub(super) losses: Losses,
+    pub(super) install: Option<SnapshotInstall>,
+    pub(super) data_loss: DataLoss,
 
     // Other nodes.
     pub(super) peers: Peers,
@@ -129,29 +129,34 @@ pub struct Replica {
     /// The index that apply has reached. The caller sets it.
     pub applied: Index,
     /// The feature level in force at `applied`. The caller sets it.
-    pub level: u16,
-    pub counts: Counts,
-    pub(super) out: Vec<Effect>,
+    pub feature_level: u16,
+    pub stats: ReplicaStats,
+    pub(super) effects: Vec<Effect>,
 }
 
 impl Replica {
-    pub fn new(options: Options, found: Found, now: Nanos) -> Replica {
-        let marks = found.marks;
+    pub fn new(options: Options, recovered: RecoveredState, now: Nanos) -> Replica {
+        let hard_state = recovered.hard_state;
         // Release 0.2.0 leaves members' keys out of the superblock, but the log still has them.
-        let logged = found.configs.iter().find(|batch| batch.index() == marks.config_at);
-        let config = logged.map_or(marks.config, config_of);
-        let mut log = Log::new(marks.base, marks.config_at, config);
-        for (head, state) in found.heads {
-            log.restore(head, state);
+        let config_batch = recovered.configs.iter().find(|batch| batch.index() == hard_state.config_index);
+        let config = config_batch.map_or(hard_state.config, decode_config);
+        let mut log = Log::new(hard_state.base, hard_state.config_index, config);
+        for (header, state) in recovered.headers {
+            log.restore(header, state);
         }
-        for batch in &found.configs {
-            if batch.index() > marks.config_at {
-                log.note_config(batch);
+        for batch in &recovered.configs {
+            if batch.index() > hard_state.config_index {
+                log.record_config(batch);
             }
         }
-        let disk = Disk::recover(marks.base.index, log.last(), log.first_missing());
-        let promise = Promise::recover(marks.promised, marks.vote, log.epoch(log.last()).unwrap_or_default());
-        let mut superblock = Superblock::new(marks.incarnation, marks.boot, marks.config_at);
+        let disk = DiskState::recover(hard_state.base.index, log.last_index(), log.first_missing());
+        let promise = Promise::recover(
+            hard_state.promised,
+            hard_state.vote,
+            log.epoch(log.last_index()).unwrap_or_default(),
+        );
+        let mut superblock =
+            SuperblockState::new(hard_state.incarnation, hard_state.boot, hard_state.config_index);
         if !promise.is_durable() {
             superblock.set_dirty();
         }
@@ -159,57 +164,57 @@ impl Replica {
             key: None,
             state: State::Follower { leader: None },
             promise,
-            following: Following::default(),
+            follower: FollowerState::default(),
             timer: ElectionTimer::new(options.seed),
             lease_contact: LeaseContact::at_start(if options.timing.lease { now } else { Nanos(0) }),
             log,
-            commit: marks.commit.max(marks.base.index).min(disk.durable()),
+            commit: hard_state.commit.max(hard_state.base.index).min(disk.durable()),
             disk,
             superblock,
-            space: Space::unlimited(),
-            snapshots: Snapshots::recover(marks.base, found.stateless, found.debris),
+            space: SpaceState::unlimited(),
+            snapshots: Snapshots::recover(hard_state.base, recovered.stateless, recovered.leftover_snapshots),
             retention: Retention::default(),
             install: None,
-            losses: Losses::default(),
+            data_loss: DataLoss::default(),
             peers: Peers::default(),
             incarnations: Incarnations::default(),
             admission: Admission::default(),
             forwarded_reads: ForwardedReads::default(),
             batch_requests: BatchRequests::default(),
             applied: Index(0),
-            level: 1,
-            counts: Counts::default(),
-            out: Vec::new(),
+            feature_level: 1,
+            stats: ReplicaStats::default(),
+            effects: Vec::new(),
             options,
         };
         replica.reset_election_timer(now);
-        replica.recognize_founder();
+        replica.detect_founder();
         replica.update_peers(now);
-        if replica.config().is_alone(replica.member_id()) {
+        if replica.config().is_sole_voter(replica.member_id()) {
             replica.timer.expire_at(now); // A single voter does not wait for a leader.
         }
         replica
     }
 
-    /// Removes batches from the cache that were passed to apply.
-    pub fn evict(&mut self, upto: Index) {
-        self.log.evict(upto.min(self.durable()), self.options.cache_bytes);
+    /// Trims the batch cache. Only durable batches up to `up_to`, which were passed to the apply stage, can be evicted.
+    pub fn evict(&mut self, up_to: Index) {
+        self.log.evict(up_to.min(self.durable()), self.options.cache_bytes);
     }
 
-    /// Drops a durable batch from memory, ahead of its turn. It is read from the disk when it is needed.
-    pub fn forget(&mut self, index: Index) {
+    /// Evicts one durable batch out of order. It is read back from disk when needed.
+    pub fn evict_batch(&mut self, index: Index) {
         if index <= self.durable() {
-            self.log.forget(index);
+            self.log.evict_batch(index);
         }
     }
 
     /// The effects since the last call, to be carried out in order.
     pub fn poll_effects(&mut self) -> std::vec::Drain<'_, Effect> {
-        self.out.drain(..)
+        self.effects.drain(..)
     }
 
-    /// On the leader: sends every follower the batches that it lacks. Called once per turn, after all input, so that a
-    /// single message carries the new batches, the commit point and the probe.
+    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn after all input, so that one
+    /// message carries the new batches, the commit index and the read round.
     pub fn flush(&mut self, now: Nanos) {
         if self.is_leader() {
             self.broadcast(now);
@@ -218,77 +223,83 @@ impl Replica {
 
     // Input.
 
-    /// Handles a message. Returns those that are for the order stage.
+    /// Handles a message. Returns it if it was admitted but is meant for the order stage.
     pub fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) -> Option<Msg> {
-        if !self.admits(now, sender, &msg) {
+        if !self.admit(now, sender, &msg) {
             return None;
         }
         if let Msg::Forward { .. }
-        | Msg::Touches { .. }
-        | Msg::Gone { .. }
+        | Msg::KeepAlives { .. }
+        | Msg::Expired { .. }
         | Msg::Digest { .. }
-        | Msg::Change { .. }
-        | Msg::Changed { .. }
-        | Msg::AskLeaf { .. }
-        | Msg::HaveLeaf { .. }
-        | Msg::Pull { .. }
-        | Msg::Want { .. } = msg
+        | Msg::MemberChange { .. }
+        | Msg::MemberChangeResult { .. }
+        | Msg::LeafRequest { .. }
+        | Msg::LeafResponse { .. }
+        | Msg::FetchDelta { .. }
+        | Msg::FetchSnapshot { .. } = msg
         {
             return Some(msg);
         }
-        self.settle_lease_contact(now);
-        let (from, counts) = (sender.id, self.register_sender(sender, &msg));
+        self.timestamp_lease_contact(now);
+        let (from, is_member) = (sender.id, self.register_sender(sender, &msg));
         match msg {
             Msg::PreVote { epoch, last_entry } => self.on_pre_vote(now, from, epoch, last_entry),
             Msg::Vote(vote) => self.on_vote(now, sender, vote),
-            Msg::PreVoted { .. }
-            | Msg::Voted { .. }
-            | Msg::Appended { .. }
-            | Msg::Mismatch { .. }
-            | Msg::Alive { .. }
-                if !counts =>
+            Msg::PreVoteResponse { .. }
+            | Msg::VoteResponse { .. }
+            | Msg::AppendResponse { .. }
+            | Msg::AppendRejected { .. }
+            | Msg::HeartbeatResponse { .. }
+                if !is_member =>
             {
-                self.counts.strangers += 1; // No configuration in force names this incarnation: its answer does not count.
+                self.stats.outsider_messages += 1; // Ignore responses from an incarnation that is in no active configuration.
             }
-            Msg::PreVoted { epoch, granted } => self.on_pre_voted(now, sender, epoch, granted),
-            Msg::Voted { epoch, granted, report } => self.on_voted(now, sender, epoch, granted, report),
+            Msg::PreVoteResponse { epoch, granted } => self.on_pre_vote_response(now, sender, epoch, granted),
+            Msg::VoteResponse { epoch, granted, report } => {
+                self.on_vote_response(now, sender, epoch, granted, report)
+            }
             Msg::Append(append) => self.on_append(now, from, append),
-            Msg::Appended { epoch, probe, received, durable, snapshot, binds, capacity } => {
-                self.bound_by(from, epoch, binds);
-                self.note_capacity(from, epoch, capacity);
-                self.on_appended(now, sender, epoch, probe, received, durable, snapshot);
+            Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity } => {
+                self.set_peer_lease(from, epoch, lease_ms);
+                self.set_peer_capacity(from, epoch, capacity);
+                self.on_append_response(now, sender, epoch, read_round, received, durable, snapshot);
             }
-            Msg::Mismatch { epoch, probe, hint, hint_epoch } => {
-                self.on_mismatch(now, from, epoch, probe, hint, hint_epoch);
+            Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
+                self.on_append_rejected(now, from, epoch, read_round, hint, hint_epoch);
             }
-            Msg::Offer { epoch, leads, base, length, config, config_at } => {
-                let offer = Install::new(from, base, length, config, config_at);
-                self.on_offer(now, from, epoch, leads, offer);
+            Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
+                let offer = SnapshotInstall::new(from, base, length, config, config_index);
+                self.on_snapshot_offer(now, from, epoch, is_leader, offer);
             }
-            Msg::Need { epoch, above } => self.on_need(now, from, epoch, above),
-            Msg::Part { epoch, index, offset, bytes } => self.on_part(now, from, epoch, index, offset, bytes),
-            Msg::Ask { index } => self.on_ask(from, index),
-            Msg::Have { batch } => self.on_have(now, sender, batch),
+            Msg::SnapshotRequest { epoch, above } => self.on_snapshot_request(now, from, epoch, above),
+            Msg::SnapshotPart { epoch, index, offset, bytes } => {
+                self.on_snapshot_part(now, from, epoch, index, offset, bytes)
+            }
+            Msg::BatchRequest { index } => self.on_batch_request(from, index),
+            Msg::BatchResponse { batch } => self.on_batch_response(now, sender, batch),
             Msg::ReadIndex { epoch, id } => self.on_read_index(now, sender, epoch, id),
-            Msg::ReadIndexed { epoch, id, index } => self.on_read_indexed(epoch, id, index),
-            Msg::Alive { epoch, probe, binds } => {
-                self.bound_by(from, epoch, binds);
-                self.on_alive(now, from, epoch, probe);
+            Msg::ReadIndexResponse { epoch, id, index } => self.on_read_index_response(epoch, id, index),
+            Msg::HeartbeatResponse { epoch, read_round, lease_ms } => {
+                self.set_peer_lease(from, epoch, lease_ms);
+                self.on_heartbeat_response(now, from, epoch, read_round);
             }
-            Msg::Leaving => self.on_leader_gone(now, from),
-            Msg::TakeOver { epoch } => self.on_take_over(now, from, epoch),
-            Msg::AskMembership => self.show_membership(from),
-            Msg::Membership { epoch, at, config } => self.on_membership(now, sender, (epoch, at), &config),
+            Msg::ShuttingDown => self.on_peer_exited(now, from),
+            Msg::TimeoutNow { epoch } => self.on_timeout_now(now, from, epoch),
+            Msg::MembershipRequest => self.send_membership(from),
+            Msg::Membership { epoch, index, config } => {
+                self.on_membership(now, sender, (epoch, index), &config)
+            }
             Msg::Forward { .. }
-            | Msg::Touches { .. }
-            | Msg::Gone { .. }
+            | Msg::KeepAlives { .. }
+            | Msg::Expired { .. }
             | Msg::Digest { .. }
-            | Msg::Change { .. }
-            | Msg::Changed { .. }
-            | Msg::AskLeaf { .. }
-            | Msg::HaveLeaf { .. }
-            | Msg::Pull { .. }
-            | Msg::Want { .. } => {
+            | Msg::MemberChange { .. }
+            | Msg::MemberChangeResult { .. }
+            | Msg::LeafRequest { .. }
+            | Msg::LeafResponse { .. }
+            | Msg::FetchDelta { .. }
+            | Msg::FetchSnapshot { .. } => {
                 unreachable!("returned to the caller above")
             }
         }
@@ -296,9 +307,9 @@ impl Replica {
         None
     }
 
-    /// Does what is due. Must be called at `deadline` at the latest.
+    /// Handles expired timers. Must be called no later than `deadline`.
     pub fn on_tick(&mut self, now: Nanos) {
-        self.settle_lease_contact(now);
+        self.timestamp_lease_contact(now);
         match &self.state {
             State::Leader(state) if now < state.tick_at => {}
             State::Leader(_) => self.tick_leader(now),
@@ -315,19 +326,19 @@ impl Replica {
         }
     }
 
-    /// The superblock now contains `marks`.
-    pub fn on_marked(&mut self, now: Nanos, marks: &Marks) {
-        self.promise.on_marked(marks);
-        if self.disk.on_base_marked(marks.base.index) {
+    /// The superblock now contains `hard_state`.
+    pub fn on_hard_state_saved(&mut self, now: Nanos, hard_state: &HardState) {
+        self.promise.on_hard_state_saved(hard_state);
+        if self.disk.on_base_saved(hard_state.base.index) {
             self.update_durable();
         }
         if self.promise.is_durable() {
-            let (held, pending_since) = self.promise.release();
-            self.out.extend(held.into_iter().map(|(to, msg)| Effect::Send { to, msg }));
+            let (messages, pending_since) = self.promise.take_deferred();
+            self.effects.extend(messages.into_iter().map(|(to, msg)| Effect::Send { to, msg }));
             if let Some(since) = pending_since
                 && self.leader().is_none()
             {
-                // Other voters' disks may take as long to answer.
+                // Extend the timeout by this disk's latency, because the other voters' disks may be just as slow.
                 self.reset_election_timer(now);
                 self.timer.extend(now.since(since));
             }
@@ -336,14 +347,14 @@ impl Replica {
         self.finish_step(now);
     }
 
-    pub fn on_cut_done(&mut self, now: Nanos, after: Index) {
-        self.disk.end_cut(after);
+    pub fn on_truncated(&mut self, now: Nanos, after: Index) {
+        self.disk.end_truncate(after);
         if planted::is(Bug::FillAbsentSlot)
             && self.leader().is_none()
             && let (Some(epoch), Some(prev)) = (self.log.epoch(after), self.log.chain(after))
         {
             let (cluster, ticks) = (self.options.cluster, self.log.ticks());
-            self.append(Builder::default().seal(cluster, epoch, after.next(), prev, 0, 0, ticks));
+            self.append(BatchBuilder::default().seal(cluster, epoch, after.next(), prev, 0, 0, ticks));
         }
         self.report_log_end();
         self.finish_step(now);
@@ -351,34 +362,35 @@ impl Replica {
 
     // Shared by the handlers.
 
-    /// Sends a message. One that binds this node is held until the promise that it depends on is durable.
+    /// Sends a message. Messages that depend on the promised epoch or the vote are deferred until those are durable. Otherwise a
+    /// crash could make this node break a promise that a peer has already counted.
     pub(super) fn send(&mut self, to: NodeId, msg: Msg) {
-        let binds = !matches!(
+        let needs_promise = !matches!(
             msg,
             Msg::PreVote { .. }
-                | Msg::PreVoted { .. }
-                | Msg::Ask { .. }
-                | Msg::Have { .. }
+                | Msg::PreVoteResponse { .. }
+                | Msg::BatchRequest { .. }
+                | Msg::BatchResponse { .. }
                 | Msg::Membership { .. }
-                | Msg::AskMembership
+                | Msg::MembershipRequest
         );
-        let early = planted::is(Bug::PromiseBeforeFlush);
-        if binds && !early && !self.promise.is_durable() {
-            self.promise.hold_message(to, msg);
+        let skip_wait = planted::is(Bug::PromiseBeforeFlush);
+        if needs_promise && !skip_wait && !self.promise.is_durable() {
+            self.promise.defer_message(to, msg);
         } else {
-            self.out.push(Effect::Send { to, msg });
+            self.effects.push(Effect::Send { to, msg });
         }
     }
 
     /// Promises a higher epoch, and becomes a follower without a leader.
-    pub(super) fn raise(&mut self, now: Nanos, epoch: Epoch) {
-        self.promise.raise(now, epoch);
+    pub(super) fn advance_epoch(&mut self, now: Nanos, epoch: Epoch) {
+        self.promise.advance_epoch(now, epoch);
         self.superblock.set_dirty();
-        self.following.begin_epoch();
-        self.follow(now, None);
+        self.follower.begin_epoch();
+        self.become_follower(now, None);
     }
 
-    pub(super) fn follow(&mut self, now: Nanos, leader: Option<NodeId>) {
+    pub(super) fn become_follower(&mut self, now: Nanos, leader: Option<NodeId>) {
         if matches!(&self.state, State::Follower { leader: current } if *current == leader) {
             return;
         }
@@ -387,10 +399,11 @@ impl Replica {
         }
         if let State::Leader(state) = &mut self.state {
             let reads = std::mem::take(&mut state.reads).into_iter().map(|read| (read.from, read.id));
-            let all: Vec<(MemberId, u64)> = reads.chain(std::mem::take(&mut state.early)).collect();
-            self.counts.reads_refused += all.len() as u64;
-            for (_, id) in all.into_iter().filter(|(from, _)| from.id == self.options.me) {
-                self.out.push(match planted::is(Bug::SkipReadEpoch) {
+            let pending_reads: Vec<(MemberId, u64)> =
+                reads.chain(std::mem::take(&mut state.deferred_reads)).collect();
+            self.stats.reads_rejected += pending_reads.len() as u64;
+            for (_, id) in pending_reads.into_iter().filter(|(from, _)| from.id == self.options.node_id) {
+                self.effects.push(match planted::is(Bug::SkipReadEpoch) {
                     false => Effect::ReadFailed { id },
                     true => Effect::ReadReady { id, index: self.commit },
                 });
@@ -398,25 +411,25 @@ impl Replica {
         }
         self.fail_forwarded_reads();
         self.state = State::Follower { leader };
-        self.out.push(Effect::Following { leader });
+        self.effects.push(Effect::BecameFollower { leader });
     }
 
-    /// Reads that were sent to a leader stay unanswered when the leader changes.
+    /// Fails the reads that are waiting for a response from the leader.
     pub(super) fn fail_forwarded_reads(&mut self) {
-        self.out.extend(self.forwarded_reads.take_all().map(|id| Effect::ReadFailed { id }));
+        self.effects.extend(self.forwarded_reads.take_all().map(|id| Effect::ReadFailed { id }));
     }
 
     pub(super) fn reset_election_timer(&mut self, now: Nanos) {
-        self.timer.reset(now, self.options.timing.patience);
+        self.timer.reset(now, self.options.timing.election_timeout);
     }
 
-    /// Records a sign of life of the leader.
+    /// Records a message from the leader and resets the election timer.
     pub(super) fn on_leader_contact(&mut self, now: Nanos) {
-        self.following.on_contact(now);
-        self.note_lease_contact(now);
+        self.follower.on_contact(now);
+        self.record_lease_contact(now);
         self.reset_election_timer(now);
         // A read or its response may be lost with a connection while the leader stays the same. Only this timeout detects that.
-        if self.forwarded_reads.has_timed_out(now, self.options.timing.patience) {
+        if self.forwarded_reads.has_timed_out(now, self.options.timing.election_timeout) {
             self.fail_forwarded_reads();
         }
     }
@@ -424,70 +437,69 @@ impl Replica {
     /// Whether this node believes that a leader is alive. If so, it rejects candidates.
     pub(super) fn is_leader_alive(&self, now: Nanos) -> bool {
         match &self.state {
-            State::Leader(_) => true, // A leader steps down by itself when its quorum does not answer.
+            State::Leader(_) => true, // A leader steps down by itself when it loses contact with its quorum.
             State::Follower { leader: Some(_) } => {
-                self.following.is_leader_alive(now, self.options.timing.patience)
+                self.follower.is_leader_alive(now, self.options.timing.election_timeout)
             }
             _ => false,
         }
     }
 
     pub(super) fn append(&mut self, batch: Batch) {
-        let config = batch.has(quorate_journal::flag::CONFIG);
+        let is_config = batch.has_flag(quorate_journal::flag::CONFIG);
         self.log.push(batch.clone());
-        self.out.push(Effect::Store(StoreIn::Append { epoch: self.promised(), batch }));
-        self.counts.configs += config as u64;
+        self.effects.push(Effect::Store(StoreIn::Append { epoch: self.promised(), batch }));
+        self.stats.config_changes += is_config as u64;
     }
 
     /// Seals the commands in `builder` as the next batch of this leader's epoch.
-    pub(super) fn seal(&self, builder: Builder, flags: u16, wall_ms: u64, ticks: Nanos) -> Batch {
-        let last = self.log.last();
+    pub(super) fn seal(&self, builder: BatchBuilder, flags: u16, wall_ms: u64, ticks: Nanos) -> Batch {
+        let last = self.log.last_index();
         let prev = self.log.chain(last).expect("a leader's log has no unknown slots");
         let ticks = ticks.max(self.log.ticks());
         builder.seal(self.options.cluster, self.promised(), last.next(), prev, flags, wall_ms, ticks)
     }
 
-    pub(super) fn cut(&mut self, after: Index) {
+    pub(super) fn truncate(&mut self, after: Index) {
         assert!(
             after >= self.commit,
             "a cut must not remove committed batches (commit {}, cut {after})",
             self.commit
         );
-        self.counts.cuts += 1;
-        self.log.cut(after);
-        self.disk.begin_cut(after);
+        self.stats.truncations += 1;
+        self.log.truncate(after);
+        self.disk.begin_truncate(after);
         self.update_durable();
-        self.out.push(Effect::Store(StoreIn::Cut { epoch: self.promised(), after }));
+        self.effects.push(Effect::Store(StoreIn::Truncate { epoch: self.promised(), after }));
     }
 
-    pub(super) fn raise_commit(&mut self, commit: Index) {
+    pub(super) fn advance_commit(&mut self, commit: Index) {
         if commit > self.commit {
             self.commit = commit;
             self.abandon_obsolete_install();
-            self.out.push(Effect::Committed(commit));
+            self.effects.push(Effect::Committed(commit));
         }
     }
 
-    /// Ends every step: commits, confirms reads, and writes the superblock if needed.
+    /// Runs after every input. Advances the commit index, confirms reads, and saves the hard state if it is dirty.
     pub(super) fn finish_step(&mut self, now: Nanos) {
         self.update_peers(now);
         if self.leader().is_some() {
-            self.losses.on_leader(self.is_leader());
+            self.data_loss.on_leader(self.is_leader());
         }
         if matches!(self.state, State::Leader(_)) {
             self.try_commit(now);
             self.renew_lease(now);
             self.confirm_reads(now);
         }
-        // A committed change of members must survive a restart: removed members may be gone by then, and proving the
-        // commit again takes a majority of the earlier members. The superblock records it once the change is durable on
-        // this disk.
-        self.superblock.require_config(self.log.config_of(self.commit.min(self.durable())).0);
-        if self.superblock.is_dirty() && !self.restarting() {
-            let marks = self.marks();
-            self.superblock.begin_write(marks.config_at);
-            self.out.push(Effect::Store(StoreIn::Mark(marks)));
+        // Persist a committed membership change once it is locally durable. After a restart, proving the commit again would need
+        // a majority of the previous members, some of which may be gone.
+        self.superblock.require_config(self.log.config_for(self.commit.min(self.durable())).0);
+        if self.superblock.is_dirty() && !self.is_resetting_log() {
+            let hard_state = self.hard_state();
+            self.superblock.begin_write(hard_state.config_index);
+            self.effects.push(Effect::Store(StoreIn::SaveHardState(hard_state)));
         }
-        debug_assert_eq!(self.invariants(), Ok(()), "node {}", self.options.me);
+        debug_assert_eq!(self.check_invariants(), Ok(()), "node {}", self.options.node_id);
     }
 }

@@ -2,15 +2,15 @@
 
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Batch;
-use quorate_journal::parcel::{Marks, StoreIn};
+use quorate_journal::message::{HardState, StoreIn};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
 impl Replica {
-    /// The store reports that every batch up to `upto` is on stable media.
-    pub fn on_durable(&mut self, now: Nanos, upto: Index) {
-        self.disk.on_written(upto.min(self.log.last()));
+    /// The store reports that every batch up to `up_to` is on stable media.
+    pub fn on_durable(&mut self, now: Nanos, up_to: Index) {
+        self.disk.on_written(up_to.min(self.log.last_index()));
         self.update_durable();
         self.finish_step(now);
     }
@@ -22,26 +22,26 @@ impl Replica {
         }
     }
 
-    /// The log has no spare segment, or has one again. If a follower went on appending to a full log, it would have to
-    /// stop.
-    pub fn on_full(&mut self, now: Nanos, full: bool) {
-        self.space.set_full(full);
-        if !full {
+    /// Handles the log running out of spare segments, or regaining one. A follower must not append to a full log, or it would
+    /// have to halt.
+    pub fn on_log_full(&mut self, now: Nanos, is_full: bool) {
+        self.space.set_full(is_full);
+        if !is_full {
             self.report_log_end();
         }
         self.finish_step(now);
     }
 
-    /// A batch that was on the disk cannot be read back. It still counts as held in elections, and is fetched from other
+    /// Handles a batch that can no longer be read from disk. The batch still counts in elections, and is fetched from other
     /// members.
     pub fn on_damage(&mut self, now: Nanos, index: Index) {
-        // A report about the copy that is being repaired is outdated.
-        let is_new = !self.log.is_mending(index) && !self.log.is_unknown(index);
-        if is_new && index > self.log.base().index && index <= self.log.last() {
+        // Ignore reports about a slot that is already known to be damaged or is being repaired.
+        let is_new = !self.log.is_repairing(index) && !self.log.is_unknown(index);
+        if is_new && index > self.log.base().index && index <= self.log.last_index() {
             match self.log.batch(index).cloned() {
                 Some(batch) => self.rewrite(batch), // The intact copy is in memory.
                 None => {
-                    self.log.lose(index);
+                    self.log.mark_unknown(index);
                     self.step_down(now);
                     self.request_unknown_batch();
                 }
@@ -51,157 +51,158 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// The contents for the superblock. They never claim more than this node's disk holds.
-    pub(super) fn marks(&self) -> Marks {
-        let head = self.durable().max(self.log.base().index);
-        let commit = self.commit.min(head);
-        let (config_at, config) = self.log.config_of(commit).clone();
-        Marks {
+    /// The hard state to save. Its commit index and last epoch never exceed what is durable on this disk.
+    pub(super) fn hard_state(&self) -> HardState {
+        let durable_index = self.durable().max(self.log.base().index);
+        let commit = self.commit.min(durable_index);
+        let (config_index, config) = self.log.config_for(commit).clone();
+        HardState {
             promised: self.promised(),
             vote: self.vote(),
-            history: self.log.epoch(head).unwrap_or_default(),
+            last_epoch: self.log.epoch(durable_index).unwrap_or_default(),
             commit,
             base: self.log.base(),
             config,
-            config_at,
+            config_index,
             incarnation: self.incarnation(),
             boot: self.boot(),
         }
     }
 
-    /// The commit point, if a restart may rely on it. `None`: this node learnt it in an epoch whose promise is not durable
-    /// yet. If the disk lost that promise, an older leader could replace batches below the commit point.
-    pub fn lasting_commit(&self) -> Option<Index> {
+    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not durable. If a crash lost that
+    /// promise, an older leader could overwrite batches below the commit index.
+    pub fn persistable_commit(&self) -> Option<Index> {
         (self.promise.durable_epoch() == self.promised()).then_some(self.commit)
     }
 
     /// Writes an intact copy over a damaged batch.
     pub(super) fn repair(&mut self, batch: Batch) {
-        self.log.resolve(&batch);
+        self.log.resolve_unknown(&batch);
         self.rewrite(batch);
     }
 
     /// Rewrites a batch that is known but damaged on the disk. Until that is durable, nothing from this index on counts as
     /// durable.
     pub(super) fn rewrite(&mut self, batch: Batch) {
-        self.counts.repairs += 1;
-        self.log.mend(batch.index());
-        self.log.remember(&batch);
-        self.out.push(Effect::Store(StoreIn::Repair { batch }));
+        self.stats.repairs += 1;
+        self.log.begin_repair(batch.index());
+        self.log.cache_batch(&batch);
+        self.effects.push(Effect::Store(StoreIn::Repair { batch }));
     }
 
     /// The store has rewritten a damaged slot. Repairs of earlier slots may still be in progress.
     pub fn on_repaired(&mut self, now: Nanos, index: Index) {
-        self.log.mended(index);
+        self.log.finish_repair(index);
         self.update_durable();
         self.finish_step(now);
     }
 
-    /// Asks all connected nodes for the first unknown batch. Any node's copy is accepted if it is certainly the same batch,
-    /// even that of a removed node.
+    /// Requests the first unknown batch from all connected nodes. A copy that provably matches is accepted even from a removed
+    /// node.
     pub(super) fn request_unknown_batch(&mut self) {
         let Some(index) = self.log.first_unknown() else { return };
         for id in self.peers.connected() {
-            self.send(id, Msg::Ask { index });
+            self.send(id, Msg::BatchRequest { index });
         }
     }
 
-    /// Used while there is no leader that would send missing data: asks the other nodes for a damaged batch, for a snapshot
-    /// that covers it, or for the snapshot under this log. Also tries to read the batch again: a disk that failed for a
-    /// while may have lost nothing.
+    /// Recovers lost data while there is no leader to send it. Requests the damaged batch, a snapshot that covers it, or the
+    /// log's base snapshot. Also retries the local read, because the disk error may have been transient.
     pub(super) fn request_lost_data(&mut self) {
         self.request_unknown_batch();
-        let lost = self.log.first_unknown();
-        if let Some(from) = lost {
-            let ticket = u64::from(self.options.me.0);
-            self.out.push(Effect::Store(StoreIn::Fetch { ticket, from, bytes: 1 }));
+        let lost_index = self.log.first_unknown();
+        if let Some(from) = lost_index {
+            let request_id = u64::from(self.options.node_id.0);
+            self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from, bytes: 1 }));
         }
-        if self.is_stateless() || lost.is_some() {
+        if self.is_stateless() || lost_index.is_some() {
             let above = if self.is_stateless() {
                 self.log.base().index.prev()
             } else {
-                lost.expect("checked above").prev()
+                lost_index.expect("checked above").prev()
             };
-            let ids: Vec<NodeId> = self.peers.iter().filter(|peer| peer.link).map(|peer| peer.id).collect();
-            ids.into_iter().for_each(|id| self.send(id, Msg::Need { epoch: self.promised(), above }));
+            let ids: Vec<NodeId> =
+                self.peers.iter().filter(|peer| peer.connected).map(|peer| peer.id).collect();
+            ids.into_iter()
+                .for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
         }
     }
 
-    /// Marks damaged slots as intact that could be read after all.
-    pub(super) fn recover(&mut self, batches: &[Batch]) {
+    /// Marks unknown slots as intact again after a successful re-read.
+    pub(super) fn restore_readable_slots(&mut self, batches: &[Batch]) {
         for batch in batches {
-            if self.log.is_unknown(batch.index()) && self.log.fits(batch) {
-                self.log.resolve(batch);
-                self.log.mended(batch.index());
+            if self.log.is_unknown(batch.index()) && self.log.matches_slot(batch) {
+                self.log.resolve_unknown(batch);
+                self.log.finish_repair(batch.index());
                 self.update_durable();
             }
         }
     }
 
-    /// Sends a batch to a node that lost it. Batches above a slot that is lost here are sent as well: the other node checks
-    /// that it is the same batch.
-    pub(super) fn on_ask(&mut self, from: NodeId, index: Index) {
+    /// Sends a batch to a node that has lost it. This is safe even above a local unknown slot, because the requester verifies the
+    /// batch.
+    pub(super) fn on_batch_request(&mut self, from: NodeId, index: Index) {
         if self.log.is_unknown(index) || index <= self.log.base().index || index > self.disk.written() {
             return;
         }
         match self.log.batch(index) {
             Some(batch) => {
                 let batch = batch.clone();
-                self.send(from, Msg::Have { batch });
+                self.send(from, Msg::BatchResponse { batch });
             }
             None => {
-                // Read it from the disk and send it on arrival: if the cache is full, the batch would be gone before the
-                // next request.
-                let ticket = u64::from(from.0);
+                // Send the batch as soon as the read completes. A full cache would evict it before the peer's next request.
+                let request_id = u64::from(from.0);
                 self.batch_requests.push(from, index);
-                self.out.push(Effect::Store(StoreIn::Fetch { ticket, from: index, bytes: 1 }));
+                self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: index, bytes: 1 }));
             }
         }
     }
 
-    /// Batches read from the disk. `ticket` is the id of the peer that they are for; other tickets are reads by this node
-    /// itself.
-    pub fn on_fetched(&mut self, now: Nanos, ticket: u64, batches: &[Batch]) {
-        self.recover(batches);
-        self.answer_batch_requests(batches);
-        let place = self.peers.iter().position(|peer| u64::from(peer.id.0) == ticket);
-        match place {
-            Some(place) => {
+    /// Handles batches read from disk. `request_id` is the id of the peer that needs them. Any other value marks a local read.
+    pub fn on_fetched(&mut self, now: Nanos, request_id: u64, batches: &[Batch]) {
+        self.restore_readable_slots(batches);
+        self.serve_batch_requests(batches);
+        let peer_index = self.peers.iter().position(|peer| u64::from(peer.id.0) == request_id);
+        match peer_index {
+            Some(peer_index) => {
                 // The log may have changed since the request.
-                let still =
+                let valid_prefix =
                     batches.iter().take_while(|batch| self.log.chain(batch.index()) == Some(batch.chain()));
-                let still = still.count();
-                self.peers[place].fetching = false;
-                self.peers[place].take_ahead(&batches[..still]);
+                let valid_prefix = valid_prefix.count();
+                self.peers[peer_index].fetching = false;
+                self.peers[peer_index].set_prefetched(&batches[..valid_prefix]);
             }
-            None => batches.iter().for_each(|batch| self.log.remember(batch)),
+            None => batches.iter().for_each(|batch| self.log.cache_batch(batch)),
         }
         self.finish_step(now);
     }
 
-    /// Sends batches to the peers that have asked for them.
-    fn answer_batch_requests(&mut self, batches: &[Batch]) {
+    /// Sends batches to the peers that requested them.
+    fn serve_batch_requests(&mut self, batches: &[Batch]) {
         for batch in batches {
             let index = batch.index();
             let requesters = self.batch_requests.take(index);
             if self.log.chain(index) == Some(batch.chain()) && !self.log.is_unknown(index) {
-                requesters.into_iter().for_each(|from| self.send(from, Msg::Have { batch: batch.clone() }));
+                requesters
+                    .into_iter()
+                    .for_each(|from| self.send(from, Msg::BatchResponse { batch: batch.clone() }));
             }
         }
     }
 
-    pub(super) fn on_have(&mut self, now: Nanos, from: MemberId, batch: Batch) {
-        if !self.log.is_unknown(batch.index()) || self.disk.is_cutting() {
+    pub(super) fn on_batch_response(&mut self, now: Nanos, from: MemberId, batch: Batch) {
+        if !self.log.is_unknown(batch.index()) || self.disk.is_truncating() {
             return;
         }
-        if self.log.fits(&batch) {
+        if self.log.matches_slot(&batch) {
             self.repair(batch);
             self.abandon_obsolete_install();
             self.request_unknown_batch();
         } else if self.log.first_unknown() == Some(batch.index()) {
-            let lost = batch.index();
-            let copy = Some(batch).filter(|batch| !self.log.contradicts(batch));
-            self.on_copy(now, from, lost, copy);
+            let lost_index = batch.index();
+            let copy = Some(batch).filter(|batch| !self.log.conflicts_with(batch));
+            self.on_unverified_copy(now, from, lost_index, copy);
         }
     }
 }

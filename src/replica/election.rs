@@ -1,9 +1,9 @@
 //! Elections: a node first collects pre-votes, which bind no voter, and then votes.
 //!
-//! A node starts when its election timeout (the "patience") expires, or at once when the leader's port refuses connections.
-//! Voters compare the last entries of the logs (epoch and index), never the promises. A node with unknown slots votes as
-//! if it held them, and never leads: it asks for promises only, to find out what was in its slots, or to prove that no
-//! node can have it.
+//! A node campaigns when its election timeout expires, or immediately when the leader's port refuses connections. Voters compare
+//! the last log entries (epoch and index), never the promised epochs. A node with unknown slots votes as if it still had those
+//! batches, but never leads. It runs a *resolve-only* election instead, which collects promises in order to recover the slots or
+//! to prove that no node has them.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
@@ -13,40 +13,41 @@ use crate::core::{Effect, Replica, State};
 use crate::report::{LogReport, SlotReport};
 use crate::{LastEntry, Msg, Vote};
 
-/// An election, as its candidate sees it.
+/// The candidate's state of one election.
 #[derive(Clone, Debug)]
 pub(super) struct Ballot {
     pub epoch: Epoch,
-    pub answers: Vec<Answer>,
-    /// The slot to which `Answer::slot` refers.
-    pub about: Option<Index>,
-    /// Only promises are requested, no votes.
-    pub resolve: bool,
+    pub responses: Vec<VoterResponse>,
+    /// The slot to which `VoterResponse::slot` refers.
+    pub lost_index: Option<Index>,
+    /// Whether this election requests only promises and no votes.
+    pub resolve_only: bool,
     pub transfer: bool,
 }
 
-/// The answers of one node.
+/// What one voter has reported in this election.
 #[derive(Clone, Debug)]
-pub(super) struct Answer {
+pub(super) struct VoterResponse {
     pub from: MemberId,
     granted: bool,
-    /// The voter's reports on its log and on the candidate's first unknown slot, made after it promised this epoch.
+    /// The voter's report on its log, made after it promised this epoch. `slot` is its report on the candidate's first unknown
+    /// slot.
     pub report: Option<LogReport>,
     pub slot: Option<SlotReport>,
-    /// The batch that it holds there, if this log cannot tell whether that is the lost one.
+    /// The voter's batch at `lost_index`, if the local log cannot verify that it is the lost batch.
     pub copy: Option<Batch>,
-    /// The voter has promised this epoch, and cannot provide the state under this log.
+    /// The voter has promised this epoch and cannot supply the snapshot at the local log's base.
     pub lacks_state: bool,
 }
 
 impl Ballot {
     fn new(epoch: Epoch) -> Ballot {
-        Ballot { epoch, answers: Vec::new(), about: None, resolve: false, transfer: false }
+        Ballot { epoch, responses: Vec::new(), lost_index: None, resolve_only: false, transfer: false }
     }
 
-    pub fn of(&mut self, from: MemberId) -> &mut Answer {
-        let at = self.answers.iter().position(|answer| answer.from == from).unwrap_or_else(|| {
-            self.answers.push(Answer {
+    pub fn response_mut(&mut self, from: MemberId) -> &mut VoterResponse {
+        let index = self.responses.iter().position(|response| response.from == from).unwrap_or_else(|| {
+            self.responses.push(VoterResponse {
                 from,
                 granted: false,
                 report: None,
@@ -54,20 +55,22 @@ impl Ballot {
                 copy: None,
                 lacks_state: false,
             });
-            self.answers.len() - 1
+            self.responses.len() - 1
         });
-        &mut self.answers[at]
+        &mut self.responses[index]
     }
 
-    /// Returns false if the vote had been granted before.
+    /// Records a granted vote. Returns false if it was already recorded.
     fn grant(&mut self, from: MemberId) -> bool {
-        !std::mem::replace(&mut self.of(from).granted, true)
+        !std::mem::replace(&mut self.response_mut(from).granted, true)
     }
 
-    /// Whether this member has given an answer that satisfies `such`.
-    pub fn has(&self, member: &Member, such: impl Fn(&Answer) -> bool) -> bool {
-        let its = |answer: &&Answer| answer.from.id == member.id && member.is(answer.from.incarnation);
-        self.answers.iter().filter(its).any(such)
+    /// Whether `member` has sent a response that satisfies `predicate`.
+    pub fn has_response(&self, member: &Member, predicate: impl Fn(&VoterResponse) -> bool) -> bool {
+        let is_from_member = |response: &&VoterResponse| {
+            response.from.id == member.id && member.has_incarnation(response.from.incarnation)
+        };
+        self.responses.iter().filter(is_from_member).any(predicate)
     }
 }
 
@@ -75,61 +78,64 @@ impl Replica {
     /// The last entry that this node claims in elections.
     pub fn last_entry(&self) -> LastEntry {
         let mut last_entry = self.log.last_entry(self.promised());
-        let early = planted::is(Bug::HistoryBeforeData) && self.following.verified().0 > 0;
-        if early || planted::is(Bug::VoteByPromise) {
-            last_entry.history = self.promised();
+        let claims_promised_epoch =
+            planted::is(Bug::HistoryBeforeData) && self.follower.verified_index().0 > 0;
+        if claims_promised_epoch || planted::is(Bug::VoteByPromise) {
+            last_entry.epoch = self.promised();
         }
         last_entry
     }
 
-    /// Whether a candidate's log is at least as good as this node's.
+    /// Whether a candidate's log is at least as up to date as the local log.
     fn is_up_to_date(&self, last_entry: LastEntry) -> bool {
-        let mine = self.last_entry();
-        last_entry >= mine || planted::is(Bug::VoteForShorter) && last_entry.history == mine.history
+        let local = self.last_entry();
+        last_entry >= local || planted::is(Bug::VoteForShorter) && last_entry.epoch == local.epoch
     }
 
-    /// Whether this node has its whole log, and the state under it.
-    fn may_lead(&self) -> bool {
+    /// Whether this node has its complete log and the state at the log's base.
+    fn can_lead(&self) -> bool {
         self.log.first_unknown().is_none() && !self.is_stateless()
     }
 
-    /// Whether this node has its whole log but no state, and may lead until a node with a state has the log.
-    fn may_stand_in(&self) -> bool {
-        self.log.first_unknown().is_none() && self.losses.stands_in() && !planted::is(Bug::LeadWithStateOnly)
+    /// Whether this node may lead without a state, only to replicate its complete log to a node that has a state.
+    fn can_lead_stateless(&self) -> bool {
+        self.log.first_unknown().is_none()
+            && self.data_loss.allows_stateless_leader()
+            && !planted::is(Bug::LeadWithStateOnly)
     }
 
-    /// After a loss of data: a leader or candidate becomes a follower, since its log is no longer whole. An election to
-    /// find out about an unknown slot also ends: answers about that slot say nothing of an earlier one.
+    /// Reverts a leader or candidate to follower after a local data loss. This also ends a resolve-only election, because
+    /// responses about one slot do not apply to an earlier slot.
     pub(super) fn step_down(&mut self, now: Nanos) {
         if matches!(self.state, State::Leader(_) | State::Candidate(_)) {
-            self.follow(now, None);
+            self.become_follower(now, None);
         }
     }
 
-    /// The election timer has expired: starts a pre-vote, if this node may campaign.
+    /// Starts a pre-vote, if this node may campaign.
     pub(super) fn on_election_timeout(&mut self, now: Nanos) {
         self.reset_election_timer(now);
-        self.check_impasse(now);
-        if let Some(until) = self.bound_until(now) {
+        self.check_deadlock(now);
+        if let Some(until) = self.lease_bound_until(now) {
             self.timer.expire_at(until); // Wait until the last leader's lease is certainly over, even if that leader is gone.
             return;
         }
-        if !self.may_campaign() || self.disk.is_cutting() || self.loading() {
+        if !self.can_campaign() || self.disk.is_truncating() || self.is_finishing_install() {
             return; // Nodes that may not vote, or are about to get another log or state, do not campaign.
         }
-        if self.is_starting() && self.log.first_unknown().is_some() {
+        if self.is_loading_state() && self.log.first_unknown().is_some() {
             return; // The snapshot that is being loaded may cover the lost batch.
         }
         if self.promise.is_pending() {
-            return; // The last promise is not durable yet; a higher one would only take longer.
+            return; // The last promise is not durable yet, and a higher one would only add to the delay.
         }
-        self.follow(now, None);
+        self.become_follower(now, None);
         self.request_lost_data();
         let mut ballot = Ballot::new(Epoch(self.promised().0 + 1));
         ballot.grant(self.member_id());
-        let alone = self.config().majority() == 1;
+        let is_sole_voter = self.config().majority() == 1;
         self.state = State::PreCandidate(ballot);
-        if alone {
+        if is_sole_voter {
             return self.campaign(now, false);
         }
         self.request_votes();
@@ -148,48 +154,59 @@ impl Replica {
         }
         let request = match &self.state {
             State::PreCandidate(Ballot { epoch, .. }) => Msg::PreVote { epoch: *epoch, last_entry },
-            State::Candidate(Ballot { epoch, resolve, transfer, .. }) => {
-                let lost = self.log.first_unknown();
-                Msg::Vote(Vote { epoch: *epoch, last_entry, resolve: *resolve, transfer: *transfer, lost })
+            State::Candidate(Ballot { epoch, resolve_only, transfer, .. }) => {
+                let lost_index = self.log.first_unknown();
+                Msg::Vote(Vote {
+                    epoch: *epoch,
+                    last_entry,
+                    resolve_only: *resolve_only,
+                    transfer: *transfer,
+                    lost_index,
+                })
             }
             _ => return,
         };
-        self.show_membership(to);
+        self.send_membership(to);
         self.send(to, request);
     }
 
     pub(super) fn on_pre_vote(&mut self, now: Nanos, from: NodeId, epoch: Epoch, last_entry: LastEntry) {
-        let mine = (self.last_entry(), self.options.me);
-        let theirs = (last_entry, from);
+        let local = (self.last_entry(), self.options.node_id);
+        let remote = (last_entry, from);
         let is_campaigning = matches!(self.state, State::PreCandidate(_) | State::Candidate(_));
-        // If two nodes ask at once, the one with the lower last entry yields, so that they do not split the votes. A node
-        // that cannot lead yields to any other.
-        let fit = self.may_lead() || self.may_stand_in();
-        let yields = !is_campaigning || theirs > mine || !fit;
-        let granted = self.may_vote()
+        // If two nodes campaign at once, the lower (last entry, node id) yields, which avoids a split vote. A node that cannot
+        // lead always yields.
+        let is_eligible = self.can_lead() || self.can_lead_stateless();
+        let should_yield = !is_campaigning || remote > local || !is_eligible;
+        let granted = self.can_vote()
             && epoch > self.promised()
             && self.is_up_to_date(last_entry)
             && !self.is_leader_alive(now)
-            && self.bound_until(now).is_none()
-            && yields;
+            && self.lease_bound_until(now).is_none()
+            && should_yield;
         if granted && matches!(self.state, State::PreCandidate(_)) {
-            self.follow(now, None);
+            self.become_follower(now, None);
         }
         if epoch <= self.promised() {
-            // The candidate is behind: unless it learns the newer epoch, it would ask forever.
+            // Send the newer epoch to the stale candidate, which would otherwise retry forever.
             let msg = self.vote_response(false, None);
             return self.send(from, msg);
         }
-        self.send(from, Msg::PreVoted { epoch, granted });
-        if !granted && theirs < mine && is_campaigning {
-            // Request its vote again: it may have refused earlier because it still followed a leader.
+        self.send(from, Msg::PreVoteResponse { epoch, granted });
+        if !granted && remote < local && is_campaigning {
+            // Request its vote again. It may have rejected the earlier request while it still followed a leader.
             self.request_vote(from);
         }
     }
 
-    pub(super) fn on_pre_voted(&mut self, now: Nanos, from: MemberId, epoch: Epoch, granted: bool) {
+    pub(super) fn on_pre_vote_response(&mut self, now: Nanos, from: MemberId, epoch: Epoch, granted: bool) {
         let State::PreCandidate(ballot) = &mut self.state else { return };
-        if granted && epoch == ballot.epoch && ballot.grant(from) && self.has_majority() && !self.loading() {
+        if granted
+            && epoch == ballot.epoch
+            && ballot.grant(from)
+            && self.has_majority()
+            && !self.is_finishing_install()
+        {
             self.campaign(now, false);
         }
     }
@@ -197,86 +214,89 @@ impl Replica {
     fn has_majority(&self) -> bool {
         let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else { return false };
         let config = self.config();
-        let yes = config.voters().filter(|member| ballot.has(member, |answer| answer.granted));
-        yes.count() >= config.majority()
+        let votes = config.voters().filter(|member| ballot.has_response(member, |response| response.granted));
+        votes.count() >= config.majority()
     }
 
-    /// Campaigns for the next epoch. The own vote counts when it is durable; the requests are sent then, too.
+    /// Starts an election for the next epoch. The local vote counts, and the requests leave, only once the promise is durable.
     fn campaign(&mut self, now: Nanos, transfer: bool) {
         let epoch = Epoch(self.promised().0 + 1);
-        self.raise(now, epoch);
-        let resolve = !self.may_lead() && !self.may_stand_in();
-        if !resolve {
+        self.advance_epoch(now, epoch);
+        let resolve_only = !self.can_lead() && !self.can_lead_stateless();
+        if !resolve_only {
             self.promise.vote_for(now, self.member_id());
         }
-        self.counts.elections += 1;
-        self.state = State::Candidate(Ballot { resolve, transfer, ..Ballot::new(epoch) });
+        self.stats.elections += 1;
+        self.state = State::Candidate(Ballot { resolve_only, transfer, ..Ballot::new(epoch) });
         self.request_votes();
-        if let Some(lost) = self.log.first_unknown() {
-            self.judge_unknown(now, lost); // If there is no other voter, no answer will come.
+        if let Some(lost_index) = self.log.first_unknown() {
+            self.check_unknown_slot(now, lost_index); // A sole voter gets no response that would trigger this check.
         }
         if self.is_stateless() {
-            self.judge_lost_state();
+            self.check_lost_state();
         }
     }
 
-    /// This node's promise, and its vote if it gave one, are durable.
+    /// Counts the candidate's vote for itself. Called once the promise and the vote are durable.
     pub(super) fn count_own_vote(&mut self, now: Nanos) {
-        let me = self.member_id();
+        let self_id = self.member_id();
         if let State::Candidate(ballot) = &mut self.state
-            && self.promise.vote() == Some(me)
+            && self.promise.vote() == Some(self_id)
             && ballot.epoch == self.promise.epoch()
-            && ballot.grant(me)
+            && ballot.grant(self_id)
         {
-            self.win_if_elected(now);
+            self.maybe_win_election(now);
         }
     }
 
-    fn win_if_elected(&mut self, now: Nanos) {
-        let me = self.member_id();
-        let own = |ballot: &Ballot| ballot.answers.iter().any(|answer| answer.from == me && answer.granted);
+    fn maybe_win_election(&mut self, now: Nanos) {
+        let self_id = self.member_id();
+        let has_own_vote = |ballot: &Ballot| {
+            ballot.responses.iter().any(|response| response.from == self_id && response.granted)
+        };
         // If this node campaigned without a state, it may have learnt since that a voter has one.
-        let fit = self.may_lead() || self.may_stand_in();
-        if matches!(&self.state, State::Candidate(ballot) if !ballot.resolve && own(ballot))
-            && fit
+        let is_eligible = self.can_lead() || self.can_lead_stateless();
+        if matches!(&self.state, State::Candidate(ballot) if !ballot.resolve_only && has_own_vote(ballot))
+            && is_eligible
             && self.has_majority()
         {
-            self.lead(now);
+            self.win_election(now);
         }
     }
 
     pub(super) fn on_vote(&mut self, now: Nanos, from: MemberId, request: Vote) {
-        let Vote { epoch, last_entry, resolve, transfer, lost } = request;
-        if !self.may_vote() && !planted::is(Bug::VoteAfterWipe) {
+        let Vote { epoch, last_entry, resolve_only, transfer, lost_index } = request;
+        if !self.can_vote() && !planted::is(Bug::VoteAfterWipe) {
             return; // An earlier incarnation of this node may have voted already.
         }
-        let bound = self.bound_until(now).is_some() && !transfer;
+        let is_lease_bound = self.lease_bound_until(now).is_some() && !transfer;
         if epoch > self.promised() {
-            if bound || self.is_leader_alive(now) && !transfer {
+            if is_lease_bound || self.is_leader_alive(now) && !transfer {
                 return; // A node that cannot reach a live leader must not depose it.
             }
-            self.raise(now, epoch);
+            self.advance_epoch(now, epoch);
         }
-        let free = self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
-        let leaderless = matches!(self.state, State::Follower { leader: None });
+        let is_vote_available =
+            self.vote().is_none() || self.vote() == Some(from) || planted::is(Bug::VoteTwice);
+        let is_leaderless = matches!(self.state, State::Follower { leader: None });
         // The lease may bind this node even in this epoch, if another message of the epoch came first.
-        let may_vote = free && leaderless && !bound;
-        let granted = epoch == self.promised() && !resolve && may_vote && self.is_up_to_date(last_entry);
+        let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
+        let granted = epoch == self.promised() && !resolve_only && can_vote && self.is_up_to_date(last_entry);
         if granted && self.promise.vote_for(now, from) {
             self.superblock.set_dirty();
             self.reset_election_timer(now);
         }
-        let msg = self.vote_response(granted, lost);
+        let msg = self.vote_response(granted, lost_index);
         self.send(from.id, msg);
     }
 
-    /// Reports this node's promised epoch and the state of its log.
-    fn vote_response(&self, granted: bool, lost: Option<Index>) -> Msg {
-        let slot = lost.map(|lost| (lost, self.log.copied(lost)));
-        Msg::Voted { epoch: self.promised(), granted, report: LogReport { slot, ..self.own_report() } }
+    /// Builds a vote response with the promised epoch and a report on the local log.
+    fn vote_response(&self, granted: bool, lost_index: Option<Index>) -> Msg {
+        let slot = lost_index.map(|lost_index| (lost_index, self.log.slot_report(lost_index)));
+        Msg::VoteResponse { epoch: self.promised(), granted, report: LogReport { slot, ..self.log_report() } }
     }
 
-    pub(super) fn on_voted(
+    pub(super) fn on_vote_response(
         &mut self,
         now: Nanos,
         from: MemberId,
@@ -285,60 +305,68 @@ impl Replica {
         report: LogReport,
     ) {
         if epoch > self.promised() {
-            self.raise(now, epoch);
+            self.advance_epoch(now, epoch);
             return;
         }
-        let voter = self.config().is_voter(from);
-        let lost = self.log.first_unknown();
-        // The other node's log does not reach the start of this one, so it cannot rebuild that state either.
+        let is_voter = self.config().is_voter(from);
+        let lost_index = self.log.first_unknown();
+        // A voter whose log ends before the local base cannot rebuild that state either.
         let lacks_state =
-            self.is_stateless() && (report.stateless || report.last_entry.last < self.log.base().index);
+            self.is_stateless() && (report.stateless || report.last_entry.index < self.log.base().index);
         let State::Candidate(ballot) = &self.state else { return };
-        if epoch != ballot.epoch || !voter {
+        if epoch != ballot.epoch || !is_voter {
             return;
         }
         self.record_report(now, from, report);
         let State::Candidate(ballot) = &mut self.state else { return };
-        if lacks_state && ballot.resolve && !std::mem::replace(&mut ballot.of(from).lacks_state, true) {
-            self.judge_lost_state();
+        if lacks_state
+            && ballot.resolve_only
+            && !std::mem::replace(&mut ballot.response_mut(from).lacks_state, true)
+        {
+            self.check_lost_state();
         }
         let State::Candidate(ballot) = &mut self.state else { return };
         if granted && ballot.grant(from) {
-            self.win_if_elected(now);
-        } else if let Some(lost) = lost
-            && ballot.resolve
+            self.maybe_win_election(now);
+        } else if let Some(lost_index) = lost_index
+            && ballot.resolve_only
         {
-            if ballot.about != Some(lost) {
-                // A later slot than before; a loss in front of it would have ended the election. Voters that lacked the
-                // earlier slot lack this one, too.
-                ballot.about = Some(lost);
-                let later =
-                    ballot.answers.iter_mut().filter(|answer| answer.slot != Some(SlotReport::Absent));
-                later.for_each(|answer| (answer.slot, answer.copy) = (None, None));
+            if ballot.lost_index != Some(lost_index) {
+                // The first unknown slot has advanced, because a loss at an earlier index would have ended the election. Keep
+                // only the `Absent` reports, since a voter that lacks the earlier slot lacks this one too.
+                ballot.lost_index = Some(lost_index);
+                let stale_responses =
+                    ballot.responses.iter_mut().filter(|response| response.slot != Some(SlotReport::Absent));
+                stale_responses.for_each(|response| (response.slot, response.copy) = (None, None));
             }
-            let Some(copied) = report.of(lost) else { return };
-            let answer = ballot.of(from);
-            if answer.slot != Some(SlotReport::Absent) {
-                answer.slot = Some(copied);
+            let Some(slot_report) = report.slot_report(lost_index) else { return };
+            let response = ballot.response_mut(from);
+            if response.slot != Some(SlotReport::Absent) {
+                response.slot = Some(slot_report);
             }
-            if copied == SlotReport::Held {
-                return self.send(from.id, Msg::Ask { index: lost });
+            if slot_report == SlotReport::Present {
+                return self.send(from.id, Msg::BatchRequest { index: lost_index });
             }
-            self.judge_unknown(now, lost);
+            self.check_unknown_slot(now, lost_index);
         }
     }
 
-    /// The old leader asks this node to take over.
-    pub(super) fn on_take_over(&mut self, now: Nanos, from: NodeId, epoch: Epoch) {
-        let follows = matches!(self.state, State::Follower { leader } if leader == Some(from));
-        let fit = self.may_campaign() && self.may_lead() && !self.is_starting();
-        if epoch == self.promised() && follows && fit && !self.disk.is_cutting() && !self.loading() {
+    /// Handles a leadership transfer by campaigning immediately, without a pre-vote.
+    pub(super) fn on_timeout_now(&mut self, now: Nanos, from: NodeId, epoch: Epoch) {
+        let is_from_leader = matches!(self.state, State::Follower { leader } if leader == Some(from));
+        let is_eligible = self.can_campaign() && self.can_lead() && !self.is_loading_state();
+        if epoch == self.promised()
+            && is_from_leader
+            && is_eligible
+            && !self.disk.is_truncating()
+            && !self.is_finishing_install()
+        {
             self.campaign(now, true);
         }
     }
 
-    pub(super) fn lead(&mut self, now: Nanos) {
+    pub(super) fn win_election(&mut self, now: Nanos) {
         self.become_leader(now);
-        self.out.push(Effect::Leading { epoch: self.promised() });
+        self.effects.push(Effect::BecameLeader { epoch: self.promised() });
     }
 }

@@ -1,16 +1,15 @@
-//! The incarnations of other nodes: whether their answers count, and whether a disk was rolled back.
+//! Tracks the incarnations of other nodes, to decide whose responses count and to detect rolled-back disks.
 //!
-//! Two checks keep a replaced disk from voting in place of its predecessor. A node that *counts* answers (votes, promises,
-//! acknowledgements, answers to probes) counts only incarnations that the configuration in question names. A node that is *asked*
-//! for its vote gives none unless its own log's configuration names it. Which messages are accepted at all is decided in
-//! `admission`.
+//! Two checks prevent a replacement disk from voting in place of its predecessor. First, votes, promises and acknowledgements
+//! count only if the relevant configuration contains the sender's incarnation. Second, a node grants no vote unless a
+//! configuration in its own log contains its incarnation. `admission` decides which messages are accepted at all.
 
 use std::collections::BTreeMap;
 
 use quorate_base::{BootCount, Epoch, Fingerprint, Index, Member, MemberId, NodeId};
 
 use crate::Msg;
-use crate::admission::Shown;
+use crate::admission::AdvertisedConfig;
 use crate::core::{Replica, State};
 
 /// The maximum number of incarnations remembered; beyond that, those that are not members are forgotten first.
@@ -18,40 +17,40 @@ const INCARNATIONS_MAX: usize = 64;
 
 /// The known progress of one incarnation. It never decreases, unless the disk was restored from an old copy.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct IncarnationState {
     boot: BootCount,
     promised: Epoch,
-    /// Committed batches that it has acknowledged.
-    held: Index,
-    /// It has presented less than that, so its messages are refused.
-    refused: bool,
-    /// The newest feature level that its build knows, according to its last hello.
-    newest: u16,
-    /// The fingerprint of its directory key, once it has proved that it has the key.
+    /// The highest committed index that the node has acknowledged.
+    acked_commit: Index,
+    /// The node's last hello revealed a rollback, so its messages are rejected.
+    rejected: bool,
+    /// The highest feature level that the node supports, according to its last hello.
+    max_level: u16,
+    /// The fingerprint of the node's directory key, once the node has authenticated with it.
     pub(super) key: Option<Fingerprint>,
-    /// The last configuration that it has shown.
-    shown: Option<Shown>,
+    /// The configuration that the node last advertised.
+    advertised: Option<AdvertisedConfig>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Incarnations(BTreeMap<MemberId, Known>);
+pub(super) struct Incarnations(BTreeMap<MemberId, IncarnationState>);
 
 impl Incarnations {
-    pub fn refused(&self) -> Vec<MemberId> {
-        self.0.iter().filter(|(_, known)| known.refused).map(|(node, _)| *node).collect()
+    pub fn rejected(&self) -> Vec<MemberId> {
+        self.0.iter().filter(|(_, state)| state.rejected).map(|(node, _)| *node).collect()
     }
 
-    pub fn shown(&self, node: MemberId) -> Option<&Shown> {
-        self.0.get(&node)?.shown.as_ref()
+    pub fn advertised(&self, node: MemberId) -> Option<&AdvertisedConfig> {
+        self.0.get(&node)?.advertised.as_ref()
     }
 
-    pub fn all_shown(&self) -> impl Iterator<Item = (MemberId, &Shown)> {
-        self.0.iter().filter_map(|(node, known)| Some((*node, known.shown.as_ref()?)))
+    pub fn all_advertised(&self) -> impl Iterator<Item = (MemberId, &AdvertisedConfig)> {
+        self.0.iter().filter_map(|(node, state)| Some((*node, state.advertised.as_ref()?)))
     }
 
     /// The newest feature level that its build knows, or 0 if it has not connected.
-    pub fn newest(&self, node: MemberId) -> u16 {
-        self.0.get(&node).map_or(0, |known| known.newest)
+    pub fn max_level(&self, node: MemberId) -> u16 {
+        self.0.get(&node).map_or(0, |state| state.max_level)
     }
 
     pub fn key(&self, node: MemberId) -> Option<Fingerprint> {
@@ -59,44 +58,48 @@ impl Incarnations {
     }
 }
 
-/// The state that a node presents when it connects.
+/// The state that a node reports in its hello. Peers use it to detect a rolled-back disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct PeerState {
     pub boot: BootCount,
-    /// The epoch promised on its disk.
+    /// The durably promised epoch.
     pub promised: Epoch,
     /// The last index of its log.
-    pub last: Index,
-    /// The newest feature level that its build knows.
-    pub newest: u16,
+    pub last_index: Index,
+    /// The highest feature level that the node's build supports.
+    pub max_level: u16,
 }
 
 impl Replica {
     /// This node's id and incarnation.
     pub fn member_id(&self) -> MemberId {
-        MemberId { id: self.options.me, incarnation: self.incarnation() }
+        MemberId { id: self.options.node_id, incarnation: self.incarnation() }
     }
 
     /// The state that this node presents when it connects.
-    pub fn standing(&self) -> Standing {
-        let newest = self.options.newest;
-        Standing { boot: self.boot(), promised: self.promise.durable_epoch(), last: self.log.last(), newest }
+    pub fn peer_state(&self) -> PeerState {
+        let max_level = self.options.max_level;
+        PeerState {
+            boot: self.boot(),
+            promised: self.promise.durable_epoch(),
+            last_index: self.log.last_index(),
+            max_level,
+        }
     }
 
-    /// Records the configuration that it has shown.
-    pub(super) fn note_shown(&mut self, node: MemberId, shown: Shown) {
-        self.known(node).shown = Some(shown);
+    pub(super) fn record_advertised_config(&mut self, node: MemberId, advertised: AdvertisedConfig) {
+        self.incarnation_state(node).advertised = Some(advertised);
     }
 
-    pub(super) fn known(&mut self, node: MemberId) -> &mut Known {
-        let all = &self.incarnations.0;
-        if all.len() >= INCARNATIONS_MAX && !all.contains_key(&node) {
-            // Forget non-members first, because there may be many and they do not count. Members' records are needed to detect a
-            // rollback, and their configurations are needed if this node's own is outdated.
-            let stranger = all.keys().find(|&&other| !self.may_know(other));
-            let other = || all.keys().find(|&&other| !self.config().names(other));
-            match stranger.or_else(other).copied() {
-                Some(stranger) => drop(self.incarnations.0.remove(&stranger)),
+    pub(super) fn incarnation_state(&mut self, node: MemberId) -> &mut IncarnationState {
+        let states = &self.incarnations.0;
+        if states.len() >= INCARNATIONS_MAX && !states.contains_key(&node) {
+            // Evict non-members first, because there may be many. The records of members are needed to detect rollbacks and to
+            // learn newer configurations.
+            let outsider = states.keys().find(|&&other| !self.is_possible_member(other));
+            let other = || states.keys().find(|&&other| !self.config().contains(other));
+            match outsider.or_else(other).copied() {
+                Some(outsider) => drop(self.incarnations.0.remove(&outsider)),
                 None => drop(self.incarnations.0.pop_first()),
             }
         }
@@ -107,112 +110,114 @@ impl Replica {
     pub fn on_hello(
         &mut self,
         node: MemberId,
-        standing: Standing,
+        peer_state: PeerState,
         key: Option<Fingerprint>,
     ) -> Result<(), String> {
-        let known = self.known(node);
-        if known.key != key {
-            *known = Known { key, ..Known::default() }; // An impostor's values must not count against the member.
+        let state = self.incarnation_state(node);
+        if state.key != key {
+            *state = IncarnationState { key, ..IncarnationState::default() }; // An impostor's values must not count against the member.
         }
-        let Standing { boot, promised, last, newest } = standing;
-        known.newest = newest;
-        known.refused = boot < known.boot || promised < known.promised || last < known.held;
-        if known.refused {
+        let PeerState { boot, promised, last_index, max_level } = peer_state;
+        state.max_level = max_level;
+        state.rejected = boot < state.boot || promised < state.promised || last_index < state.acked_commit;
+        if state.rejected {
             return Err(format!(
-                "node {node} presents boot {boot}, promise {promised} and a log that ends at {last}; earlier it had boot \
+                "node {node} presents boot {boot}, promise {promised} and a log that ends at {last_index}; earlier it had boot \
                  {}, promise {} and the committed batch {}. Its data directory was restored from an old copy: format a new \
                  one and replace the member",
-                known.boot, known.promised, known.held
+                state.boot, state.promised, state.acked_commit
             ));
         }
-        (known.boot, known.promised) = (boot, promised);
+        (state.boot, state.promised) = (boot, promised);
         Ok(())
     }
 
-    /// On the leader: whether every member is connected, and its build knows this feature level.
-    pub fn all_know(&self, level: u16) -> bool {
-        let knows = |member: &Member| match member.id == self.options.me {
-            true => self.options.newest >= level,
+    /// Whether every member is connected and supports this feature level. Meaningful only on the leader.
+    pub fn all_support_level(&self, level: u16) -> bool {
+        let supports_level = |member: &Member| match member.id == self.options.node_id {
+            true => self.options.max_level >= level,
             false => self.peer_of(member).is_some_and(|peer| {
                 let node = peer.incarnation.map(|incarnation| MemberId { id: member.id, incarnation });
-                let known = node.and_then(|node| self.incarnations.0.get(&node));
-                peer.link && known.is_some_and(|known| known.newest >= level)
+                let state = node.and_then(|node| self.incarnations.0.get(&node));
+                peer.connected && state.is_some_and(|state| state.max_level >= level)
             }),
         };
-        self.config().members().iter().all(knows)
+        self.config().members().iter().all(supports_level)
     }
 
     /// How much of the committed log this incarnation is known to hold.
-    pub fn known_to_hold(&self, node: MemberId) -> Index {
-        self.incarnations.0.get(&node).map_or(Index(0), |known| known.held)
+    pub fn acked_commit(&self, node: MemberId) -> Index {
+        self.incarnations.0.get(&node).map_or(Index(0), |state| state.acked_commit)
     }
 
-    /// Whether all its messages are refused.
-    pub(super) fn is_refused(&self, node: MemberId) -> bool {
-        self.incarnations.0.get(&node).is_some_and(|known| known.refused)
+    /// Whether all messages from `node` are rejected because of a rollback.
+    pub(super) fn is_rejected(&self, node: MemberId) -> bool {
+        self.incarnations.0.get(&node).is_some_and(|state| state.rejected)
     }
 
-    /// Whether answers of this incarnation count. The progress of a peer belongs to one incarnation: it starts over when another
-    /// one answers.
+    /// Records the sender of a message and returns whether its responses count. Replication progress belongs to one incarnation,
+    /// so it is reset when the peer's incarnation changes.
     pub(super) fn register_sender(&mut self, node: MemberId, msg: &Msg) -> bool {
-        let since = self.log.config_of(self.commit).0;
-        let mut in_force = self.log.configs().iter().rev().take_while(|(at, _)| *at >= since);
-        let named = in_force.any(|(_, config)| config.names(node));
-        if named
+        let first_index = self.log.config_for(self.commit).0;
+        let mut active_configs =
+            self.log.configs().iter().rev().take_while(|(index, _)| *index >= first_index);
+        let is_member = active_configs.any(|(_, config)| config.contains(node));
+        if is_member
             && let Some(peer) = self.peer_mut(node.id)
             && peer.incarnation != Some(node.incarnation)
         {
-            let (next, now) = (peer.next, peer.last_contact);
-            peer.begin(next, now);
+            let (next, now) = (peer.next_index, peer.last_contact);
+            peer.reset(next, now);
             peer.incarnation = Some(node.incarnation);
         }
-        if let Msg::Voted { epoch, .. }
-        | Msg::Appended { epoch, .. }
-        | Msg::Mismatch { epoch, .. }
-        | Msg::Alive { epoch, .. } = *msg
+        if let Msg::VoteResponse { epoch, .. }
+        | Msg::AppendResponse { epoch, .. }
+        | Msg::AppendRejected { epoch, .. }
+        | Msg::HeartbeatResponse { epoch, .. } = *msg
         {
-            let known = self.known(node);
-            known.promised = known.promised.max(epoch); // The message is only sent once the promise is durable.
+            let state = self.incarnation_state(node);
+            state.promised = state.promised.max(epoch); // The message is only sent once the promise is durable.
         }
-        named
+        is_member
     }
 
     /// Records an acknowledgement, as far as it covers committed batches.
-    pub(super) fn remember_held(&mut self, node: MemberId, durable: Index) {
-        let decided = durable.min(self.commit);
-        let known = self.known(node);
-        known.held = known.held.max(decided);
+    pub(super) fn record_ack(&mut self, node: MemberId, durable: Index) {
+        let committed = durable.min(self.commit);
+        let state = self.incarnation_state(node);
+        state.acked_commit = state.acked_commit.max(committed);
     }
 
     /// The current incarnation of a node: this node's own, or the one in another node's last message.
     pub(super) fn incarnation_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
-        if id == self.options.me {
+        if id == self.options.node_id {
             return Some(self.incarnation());
         }
         self.peer(id)?.incarnation
     }
 
-    /// How far the member's log is known to be durable in this epoch, if its current incarnation is the one that is meant.
-    pub(super) fn matched(&self, member: &Member) -> Index {
-        if member.id == self.options.me {
-            return if member.is(self.incarnation()) { self.durable() } else { Index(0) };
+    /// The highest index known to be durable on `member` in this epoch. Zero if the node now runs as a different incarnation.
+    pub(super) fn match_index(&self, member: &Member) -> Index {
+        if member.id == self.options.node_id {
+            return if member.has_incarnation(self.incarnation()) { self.durable() } else { Index(0) };
         }
-        self.peer_of(member).map_or(Index(0), |peer| peer.matched)
+        self.peer_of(member).map_or(Index(0), |peer| peer.match_index)
     }
 
-    /// The peer of a member, if its current incarnation is the one that is meant.
+    /// The peer for `member`, if its incarnation matches.
     pub(super) fn peer_of(&self, member: &Member) -> Option<&super::peer::Peer> {
-        self.peer(member.id).filter(|peer| peer.incarnation.is_some_and(|incarnation| member.is(incarnation)))
+        self.peer(member.id)
+            .filter(|peer| peer.incarnation.is_some_and(|incarnation| member.has_incarnation(incarnation)))
     }
 
-    /// Whether this incarnation may vote: a configuration in force in its log names it. The newest one alone does not decide,
-    /// since it may never be committed.
-    pub(super) fn may_vote(&self) -> bool {
-        self.is_in_force(self.member_id())
+    /// Whether this incarnation is in any active configuration of its log. The newest configuration alone cannot revoke the vote,
+    /// because it may never be committed.
+    pub(super) fn can_vote(&self) -> bool {
+        self.is_active_member(self.member_id())
     }
 
     /// Whether this incarnation may campaign, and count its own vote.
-    pub(super) fn may_campaign(&self) -> bool {
+    pub(super) fn can_campaign(&self) -> bool {
         self.config().is_voter(self.member_id()) && !matches!(self.state, State::Leader(_))
     }
 }

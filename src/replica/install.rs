@@ -1,101 +1,103 @@
 //! Installs a peer's snapshot: fetches it in parts, has it verified and loaded, and continues the log above it.
 //!
-//! Of a checkpoint, it fetches only the difference to this node's own. The apply stage makes a new checkpoint of those parts.
+//! For a checkpoint, only the delta from the local checkpoint is fetched. The apply stage builds a new checkpoint from it.
 
 use std::collections::BTreeMap;
 
 use quorate_base::{Block, Epoch, Index, Membership, Nanos, NodeId};
-use quorate_journal::parcel::{Base, StoreIn};
+use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::snapshot;
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
-/// Bytes of a snapshot file in a message.
-pub const PART: usize = 256 << 10;
-/// As the length of an offered snapshot: it is a checkpoint, and the length of its difference is not known.
-pub const DIFFERENCE: u64 = u64::MAX;
-/// The maximum number of parts requested at a time, including those that this disk has not written yet. With a single one, only
-/// one part arrived per round trip.
-const PARTS: u64 = 16;
+/// The number of snapshot bytes per message.
+pub const PART_BYTES: usize = 256 << 10;
+/// The sentinel length in the offer of a checkpoint, whose delta has no known length.
+pub const DELTA_LENGTH: u64 = u64::MAX;
+/// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids one round trip per part.
+const PARTS_IN_FLIGHT_MAX: u64 = 16;
 
 /// A snapshot that is being fetched to this disk.
 #[derive(Clone, Debug)]
-pub struct Install {
+pub struct SnapshotInstall {
     pub from: NodeId,
     pub base: Base,
     /// Length of the whole file.
     pub length: u64,
     pub config: Membership,
-    pub config_at: Index,
-    /// The parts before `offset` have arrived and were passed to the store; those before `requested` were requested.
+    pub config_index: Index,
+    /// The parts before `offset` have arrived and were passed to the store; those before `requested_offset` were requested.
     offset: u64,
-    requested: u64,
+    requested_offset: u64,
     /// Parts that arrived out of order.
-    early: BTreeMap<u64, Vec<u8>>,
+    out_of_order: BTreeMap<u64, Vec<u8>>,
     /// Parts that the store has not written yet.
-    unwritten: u64,
-    stage: Stage,
+    unwritten_parts: u64,
+    phase: Phase,
     progress_at: Nanos,
-    /// For a difference: the index of the own checkpoint, once the apply stage has named it.
+    /// For a delta, the index of the local checkpoint that it builds on. `None` until the apply stage has reported it.
     since: Option<Index>,
-    /// The source has stopped answering: a new offer of the same snapshot continues the fetch.
+    /// The source has stopped responding. A new offer of the same snapshot resumes the fetch.
     stalled: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum Phase {
     Fetching,
     /// All bytes have arrived; the store reads them back.
     Verifying,
-    /// Apply loads it.
+    /// The apply stage is loading the snapshot.
     Loading,
-    /// The journal starts an empty log after it.
-    Restarting,
+    /// The store is starting an empty log after the snapshot.
+    ResettingLog,
 }
 
-impl Install {
+impl SnapshotInstall {
     pub(super) fn new(
         from: NodeId,
         base: Base,
         length: u64,
         config: Membership,
-        config_at: Index,
-    ) -> Install {
-        Install {
+        config_index: Index,
+    ) -> SnapshotInstall {
+        SnapshotInstall {
             from,
             base,
             length,
             config,
-            config_at,
+            config_index,
             offset: 0,
-            requested: 0,
-            early: BTreeMap::new(),
-            unwritten: 0,
-            stage: Stage::Fetching,
+            requested_offset: 0,
+            out_of_order: BTreeMap::new(),
+            unwritten_parts: 0,
+            phase: Phase::Fetching,
             progress_at: Nanos(0),
             since: None,
             stalled: false,
         }
     }
 
-    /// Whether an offer is for the bytes that are being fetched. Unlike a snapshot, a difference depends on its source.
-    fn is_same(&self, offer: &Install) -> bool {
+    /// Whether `offer` is for the bytes that are being fetched. A snapshot is identical on all nodes, but a delta depends on its
+    /// source.
+    fn is_same(&self, offer: &SnapshotInstall) -> bool {
         (self.base, self.length) == (offer.base, offer.length)
-            && (self.from == offer.from || self.length != DIFFERENCE)
+            && (self.from == offer.from || self.length != DELTA_LENGTH)
     }
 }
 
 impl Replica {
-    /// Abandons a stalled fetch if the log has passed its snapshot. The partial file would be in the way of this node's own
-    /// snapshot at that index, and would later be removed in its place.
+    /// Abandons a fetch once the commit index has reached its snapshot. The partial file would collide with the local snapshot at
+    /// that index, and the wrong file could later be removed.
     pub(super) fn abandon_obsolete_install(&mut self) {
-        let lost = self.log.first_unknown();
-        let passed = |install: &&Install| {
+        let lost_index = self.log.first_unknown();
+        let is_obsolete = |install: &&SnapshotInstall| {
             let base = install.base.index;
-            install.stage == Stage::Fetching && base <= self.commit && lost.is_none_or(|lost| lost > base)
+            install.phase == Phase::Fetching
+                && base <= self.commit
+                && lost_index.is_none_or(|lost_index| lost_index > base)
         };
-        if !self.is_stateless() && self.install.as_ref().filter(passed).is_some() {
+        if !self.is_stateless() && self.install.as_ref().filter(is_obsolete).is_some() {
             self.abandon_install();
         }
     }
@@ -103,72 +105,92 @@ impl Replica {
     /// Gives up the current install, and discards what was fetched.
     pub(super) fn abandon_install(&mut self) {
         if let Some(install) = self.install.take() {
-            self.out.push(Effect::Discard(install.base.index));
+            self.effects.push(Effect::DiscardSnapshot(install.base.index));
         }
     }
 
-    pub(super) fn on_offer(&mut self, now: Nanos, from: NodeId, epoch: Epoch, leads: bool, offer: Install) {
-        if leads && !self.accept_leader(now, from, epoch) || self.disk.is_cutting() || self.loading() {
+    pub(super) fn on_snapshot_offer(
+        &mut self,
+        now: Nanos,
+        from: NodeId,
+        epoch: Epoch,
+        is_leader: bool,
+        offer: SnapshotInstall,
+    ) {
+        if is_leader && !self.accept_leader(now, from, epoch)
+            || self.disk.is_truncating()
+            || self.is_finishing_install()
+        {
             return;
         }
         let base = offer.base.index;
-        // A node that does not lead may only offer a snapshot that this log continues, so that no batch is lost.
-        if !leads && (self.leader().is_some() || base > self.log.last() || !self.log.continues(&offer.base)) {
+        // Accept a non-leader's offer only while there is no leader, and only if the log continues the snapshot, so that no batch
+        // is lost.
+        if !is_leader
+            && (self.leader().is_some()
+                || base > self.log.last_index()
+                || !self.log.continues_from(&offer.base))
+        {
             return;
         }
-        // The snapshot may also cover a damaged slot whose batch is in no log any more. Then it is useful even if it was
-        // applied here: committing the next snapshot may take this node's acknowledgement.
-        let covers = self.log.first_unknown().is_some_and(|lost| lost <= base);
-        let useful = base > self.commit || self.is_stateless() || covers;
-        if !useful || offer.base.index < self.log.base().index {
-            return self.report_log_end(); // It is no longer needed.
+        // A snapshot that covers a damaged slot is useful even if it is already applied here. The batch may be in no log any
+        // more, and committing the next snapshot may need this node's acknowledgement.
+        let covers_lost_slot = self.log.first_unknown().is_some_and(|lost_index| lost_index <= base);
+        let is_useful = base > self.commit || self.is_stateless() || covers_lost_slot;
+        if !is_useful || offer.base.index < self.log.base().index {
+            return self.report_log_end(); // The offered snapshot is not needed.
         }
-        if !self.snapshots.may_fetch(now, base) {
+        if !self.snapshots.can_fetch(now, base) {
             return; // The sender repeats its offer.
         }
         match &mut self.install {
             // The same snapshot, perhaps from a new leader: the bytes are identical, so continue the fetch.
-            Some(under_way) if under_way.is_same(&offer) => {
-                under_way.from = from;
-                under_way.stalled = false;
-                under_way.requested = under_way.offset; // Parts in flight are lost, or arrive twice.
+            Some(current) if current.is_same(&offer) => {
+                current.from = from;
+                current.stalled = false;
+                current.requested_offset = current.offset; // Request the in-flight parts again, since they may be lost.
             }
             _ => {
                 self.abandon_install();
-                // The disk is planned for two copies of the state. This log will be replaced, so its older snapshots can go now.
-                if let Some(own) = self.next_base(0, false).filter(|_| base > self.log.last()) {
-                    self.rebase(now, own);
+                // The disk has space for only two copies of the state. The log will be replaced anyway, so release its older
+                // snapshots now.
+                if let Some(local_base) = self.next_base(0, false).filter(|_| base > self.log.last_index()) {
+                    self.rebase(now, local_base);
                 }
-                self.out.extend((offer.length == DIFFERENCE).then_some(Effect::Receive(offer.base)));
+                self.effects
+                    .extend((offer.length == DELTA_LENGTH).then_some(Effect::ReceiveDelta(offer.base)));
                 self.install = Some(offer);
             }
         }
         self.install.iter_mut().for_each(|install| install.progress_at = now);
-        self.want();
+        self.request_parts();
     }
 
     /// Requests as many parts as may be in flight.
-    fn want(&mut self) {
+    fn request_parts(&mut self) {
         let epoch = self.promised();
-        let is_ready = |install: &&mut Install| install.length != DIFFERENCE || install.since.is_some();
+        let is_ready =
+            |install: &&mut SnapshotInstall| install.length != DELTA_LENGTH || install.since.is_some();
         let Some(install) =
-            self.install.as_mut().filter(|install| install.stage == Stage::Fetching).filter(is_ready)
+            self.install.as_mut().filter(|install| install.phase == Phase::Fetching).filter(is_ready)
         else {
             return;
         };
-        let (to, index, since, mut wants) = (install.from, install.base.index, install.since, Vec::new());
-        while install.requested < install.length
-            && (install.requested - install.offset).div_ceil(PART as u64) + install.unwritten < PARTS
+        let (to, index, since, mut offsets) = (install.from, install.base.index, install.since, Vec::new());
+        while install.requested_offset < install.length
+            && (install.requested_offset - install.offset).div_ceil(PART_BYTES as u64)
+                + install.unwritten_parts
+                < PARTS_IN_FLIGHT_MAX
         {
-            if !install.early.contains_key(&install.requested) {
-                wants.push(install.requested);
+            if !install.out_of_order.contains_key(&install.requested_offset) {
+                offsets.push(install.requested_offset);
             }
-            install.requested = (install.requested + PART as u64).min(install.length);
+            install.requested_offset = (install.requested_offset + PART_BYTES as u64).min(install.length);
         }
-        for offset in wants {
+        for offset in offsets {
             self.send(
                 to,
-                since.map_or(Msg::Want { epoch, index, offset }, |since| Msg::Pull {
+                since.map_or(Msg::FetchSnapshot { epoch, index, offset }, |since| Msg::FetchDelta {
                     epoch,
                     index,
                     since,
@@ -178,36 +200,36 @@ impl Replica {
         }
     }
 
-    /// Apply is ready for the difference to its checkpoint at `since`.
-    pub fn on_receiving(&mut self, now: Nanos, since: Index) {
+    /// Called when the apply stage is ready to receive a delta on top of its checkpoint at `since`.
+    pub fn on_ready_for_delta(&mut self, now: Nanos, since: Index) {
         self.install.iter_mut().for_each(|install| (install.since, install.progress_at) = (Some(since), now));
-        self.want();
+        self.request_parts();
     }
 
-    /// Apply has received the whole difference, and the store writes the root.
-    pub fn on_received(&mut self) {
-        self.install.iter_mut().for_each(|install| install.stage = Stage::Verifying);
+    /// Called when the apply stage has received the whole delta and the store is writing the root.
+    pub fn on_delta_received(&mut self) {
+        self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
     }
 
-    /// All parts have arrived, but verifying and loading them takes a while: tells the leader, which keeps its log for this
-    /// node meanwhile.
+    /// Sends an empty fetch while the snapshot is being verified and loaded, so that the leader keeps retaining its log for this
+    /// node.
     pub(super) fn keep_fetch_alive(&mut self) {
         let epoch = self.promised();
-        if let Some(install) = self.install.as_ref().filter(|install| install.stage != Stage::Fetching) {
+        if let Some(install) = self.install.as_ref().filter(|install| install.phase != Phase::Fetching) {
             let (to, index, offset) = (install.from, install.base.index, install.length);
-            self.send(to, Msg::Want { epoch, index, offset });
+            self.send(to, Msg::FetchSnapshot { epoch, index, offset });
         }
     }
 
-    /// A part is on the disk: another may be requested.
+    /// Called when a part is on disk, which makes space for another request.
     pub fn on_part_written(&mut self, index: Index) {
         if let Some(install) = self.install.as_mut().filter(|install| install.base.index == index) {
-            install.unwritten = install.unwritten.saturating_sub(1);
-            self.want();
+            install.unwritten_parts = install.unwritten_parts.saturating_sub(1);
+            self.request_parts();
         }
     }
 
-    pub(super) fn on_part(
+    pub(super) fn on_snapshot_part(
         &mut self,
         now: Nanos,
         from: NodeId,
@@ -216,111 +238,117 @@ impl Replica {
         offset: u64,
         bytes: Vec<u8>,
     ) {
-        if epoch == self.promised() && self.leader() == Some(from) && self.following.gone() != Some(from) {
+        if epoch == self.promised()
+            && self.leader() == Some(from)
+            && self.follower.dead_leader() != Some(from)
+        {
             self.on_leader_contact(now);
         }
         let Some(install) = &mut self.install else { return };
-        let fits = install.from == from && install.base.index == index && install.stage == Stage::Fetching;
+        let is_current =
+            install.from == from && install.base.index == index && install.phase == Phase::Fetching;
         // Parts start at multiples of their size, and only the last one is shorter.
-        let length = install.length.saturating_sub(offset).min(PART as u64);
-        let awaited =
-            offset >= install.offset && offset < install.requested && offset.is_multiple_of(PART as u64);
-        if !fits || !awaited || install.since.is_none() && (bytes.is_empty() || bytes.len() as u64 != length)
+        let length = install.length.saturating_sub(offset).min(PART_BYTES as u64);
+        let is_expected = offset >= install.offset
+            && offset < install.requested_offset
+            && offset.is_multiple_of(PART_BYTES as u64);
+        if !is_current
+            || !is_expected
+            || install.since.is_none() && (bytes.is_empty() || bytes.len() as u64 != length)
         {
             return;
         }
         install.progress_at = now;
-        install.early.insert(offset, bytes);
-        while let Some(bytes) = install.early.remove(&install.offset) {
-            install.unwritten += 1;
+        install.out_of_order.insert(offset, bytes);
+        while let Some(bytes) = install.out_of_order.remove(&install.offset) {
+            install.unwritten_parts += 1;
             if install.since.is_some() {
-                install.offset += PART as u64;
-                self.out.push(Effect::Part(bytes));
+                install.offset += PART_BYTES as u64;
+                self.effects.push(Effect::DeltaPart(bytes));
                 continue;
             }
-            let (offset, block) = (install.offset, Block::copy_of(&bytes));
+            let (offset, block) = (install.offset, Block::from_slice(&bytes));
             install.offset += bytes.len() as u64;
-            self.out.push(Effect::Store(StoreIn::SnapshotChunk { index, offset, block, whole: 0 }));
+            self.effects.push(Effect::Store(StoreIn::SnapshotChunk { index, offset, block, total_bytes: 0 }));
         }
         if install.offset == install.length {
-            install.stage = Stage::Verifying;
-            let (length, seal) = (install.length, snapshot::seal(&install.base));
-            self.out.push(Effect::Store(StoreIn::SnapshotSeal { index, length, seal }));
+            install.phase = Phase::Verifying;
+            let (length, seal) = (install.length, snapshot::encode_seal(&install.base));
+            self.effects.push(Effect::Store(StoreIn::SnapshotSeal { index, length, seal }));
         } else {
-            self.want();
+            self.request_parts();
         }
     }
 
     /// The store has read back a fetched snapshot. Returns whether it belongs to the current install.
     pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, verified: bool) -> bool {
-        let Some(install) = self
-            .install
-            .as_mut()
-            .filter(|i| i.base.index == index && (i.stage == Stage::Verifying || !verified))
-        else {
+        let Some(install) = self.install.as_mut().filter(|install| {
+            install.base.index == index && (install.phase == Phase::Verifying || !verified)
+        }) else {
             return false;
         };
         if verified {
-            install.stage = Stage::Loading;
+            install.phase = Phase::Loading;
             let (base, length) = (install.base, install.length);
-            self.out.push(Effect::Load { base, length });
+            self.effects.push(Effect::LoadSnapshot { base, length });
         } else {
             self.abandon_install(); // Damaged in transit or on the disk: start again.
-            self.snapshots.pause_fetching(now.plus(self.options.timing.patience));
+            self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             self.report_log_end();
         }
         self.finish_step(now);
         true
     }
 
-    /// Apply has loaded the snapshot, and its digest is right. The log restarts after it, unless the current log continues it.
-    pub fn on_loaded(&mut self, now: Nanos, base: Base) {
-        let fetched = |install: &&mut Install| install.stage == Stage::Loading && install.base == base;
-        let Some(install) = self.install.as_mut().filter(fetched) else {
-            return self.on_own_state(now, base);
+    /// Called when the apply stage has loaded and verified a snapshot. Resets the log, unless the log continues the snapshot.
+    pub fn on_snapshot_loaded(&mut self, now: Nanos, base: Base) {
+        let is_loading =
+            |install: &&mut SnapshotInstall| install.phase == Phase::Loading && install.base == base;
+        let Some(install) = self.install.as_mut().filter(is_loading) else {
+            return self.on_local_snapshot_loaded(now, base);
         };
         self.snapshots.end_loading();
-        install.stage = Stage::Restarting;
-        if self.log.continues(&base) {
-            // Batches above it that are durable were acknowledged, so they stay.
+        install.phase = Phase::ResettingLog;
+        if self.log.continues_from(&base) {
+            // Keep the batches above the snapshot, because they may have been acknowledged.
             if self.log.may_hide_config(base.index) {
-                self.log.adopt_config(install.config_at, install.config.clone());
+                self.log.adopt_config(install.config_index, install.config.clone());
             }
             self.install = None;
-            self.counts.installs += 1;
-            self.regain_state();
+            self.stats.installs += 1;
+            self.mark_state_installed();
             self.snapshots.insert(base);
-            self.raise_commit(base.index);
+            self.advance_commit(base.index);
             self.drop_leftovers(base.index);
             self.rebase(now, base);
             self.report_log_end();
         } else {
-            let (config, config_at) = (install.config.clone(), install.config_at);
+            let (config, config_index) = (install.config.clone(), install.config_index);
             let epoch = self.promised();
-            self.out.push(Effect::Store(StoreIn::Restart { epoch, base, config, config_at }));
+            self.effects.push(Effect::Store(StoreIn::ResetLog { epoch, base, config, config_index }));
         }
         self.finish_step(now);
     }
 
-    /// The snapshot at `base` that apply should load is damaged, here or at the peer that sent it: it is fetched again. If no
-    /// other node can have a copy, this node stops. No file is deleted until another snapshot is loaded: this build or this
-    /// machine may be at fault.
-    pub fn on_load_failed(&mut self, now: Nanos, base: Index, why: &str) {
-        let others = self.config().voters().any(|member| member.id != self.options.me);
+    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have a copy. No
+    /// local snapshot is deleted until another one has loaded, because this build or machine may be at fault.
+    pub fn on_load_failed(&mut self, now: Nanos, base: Index, reason: &str) {
+        let has_other_voters = self.config().voters().any(|member| member.id != self.options.node_id);
         // A new member knows no voters until its log reaches a configuration. Their leader will contact it.
-        if !others && !self.config().members().is_empty() && self.install.is_none() {
-            self.out.push(Effect::Halt(format!(
-                "{why}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, or \
+        if !has_other_voters && !self.config().members().is_empty() && self.install.is_none() {
+            self.effects.push(Effect::Halt(format!(
+                "{reason}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, or \
                  restore a backup"
             )));
             return;
         }
-        let fetched = |install: &mut Install| install.base.index == base && install.stage == Stage::Loading;
-        if let Some(install) = self.install.take_if(fetched) {
-            self.out.push(Effect::Discard(base));
-            self.snapshots.pause_fetching(now.plus(self.options.timing.patience));
-            // The source does not know that its file may be damaged: let it make another.
-            self.send(install.from, Msg::Need { epoch: self.promised(), above: base });
+        let is_loading =
+            |install: &mut SnapshotInstall| install.base.index == base && install.phase == Phase::Loading;
+        if let Some(install) = self.install.take_if(is_loading) {
+            self.effects.push(Effect::DiscardSnapshot(base));
+            self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
+            // The source's file may be damaged without its knowledge, so request a newer snapshot.
+            self.send(install.from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
         } else {
             self.snapshots.remove(base);
             self.snapshots.on_state_lost();
@@ -330,54 +358,54 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Apply has dropped its state to make room for a peer's, which it then could not load.
+    /// Called when the apply stage has dropped its state in favour of a peer's, and then failed to load the peer's state.
     pub fn on_state_dropped(&mut self, now: Nanos) {
         self.snapshots.on_state_lost();
         self.step_down(now);
     }
 
-    /// A peer's snapshot has replaced the own one, if that was damaged.
-    fn regain_state(&mut self) {
-        self.counts.refetches += u64::from(self.snapshots.on_state_installed());
+    /// Records that a peer's state is installed, and counts a refetch if it replaced a damaged snapshot.
+    fn mark_state_installed(&mut self) {
+        self.stats.refetches += u64::from(self.snapshots.on_state_installed());
     }
 
-    pub fn on_restarted(&mut self, now: Nanos) {
+    pub fn on_log_reset(&mut self, now: Nanos) {
         let Some(install) = self.install.take() else { return };
         let base = install.base;
-        self.counts.installs += 1;
-        self.regain_state();
-        let old = self.older_snapshots(base.index);
-        self.out.extend(old.into_iter().map(Effect::Drop));
+        self.stats.installs += 1;
+        self.mark_state_installed();
+        let obsolete = self.older_snapshots(base.index);
+        self.effects.extend(obsolete.into_iter().map(Effect::RemoveSnapshot));
         self.drop_leftovers(base.index);
-        self.log = super::log::Log::new(base, install.config_at, install.config);
-        self.disk.on_restarted(base.index);
-        self.following.on_log_replaced();
+        self.log = super::log::Log::new(base, install.config_index, install.config);
+        self.disk.on_log_reset(base.index);
+        self.follower.on_log_replaced();
         self.snapshots.replace_all(base);
         self.commit = self.commit.max(base.index);
         self.superblock.set_dirty();
-        self.out.push(Effect::Committed(self.commit));
+        self.effects.push(Effect::Committed(self.commit));
         self.report_log_end();
         self.finish_step(now);
     }
 
-    /// Whether an install is in progress, so that appends must wait. A fetch whose source has stopped answering does not count.
-    pub(super) fn installing(&mut self, now: Nanos) -> bool {
-        let patience = self.options.timing.patience;
+    /// Whether an install is in progress, so that appends must wait. A stalled fetch does not count.
+    pub(super) fn is_installing(&mut self, now: Nanos) -> bool {
+        let election_timeout = self.options.timing.election_timeout;
         let Some(install) = &mut self.install else { return false };
-        if install.stage != Stage::Fetching {
-            return true; // Even if it had stalled: the last part may have arrived late.
+        if install.phase != Phase::Fetching {
+            return true; // Ignore `stalled`, because the last part may have arrived late.
         }
-        install.stalled |= now.since(install.progress_at) > patience;
+        install.stalled |= now.since(install.progress_at) > election_timeout;
         !install.stalled
     }
 
-    /// The journal is starting an empty log: this log's base is no longer valid.
-    pub(super) fn restarting(&self) -> bool {
-        self.install.as_ref().is_some_and(|install| install.stage == Stage::Restarting)
+    /// Whether the store is resetting the log, in which case the in-memory base is stale.
+    pub(super) fn is_resetting_log(&self) -> bool {
+        self.install.as_ref().is_some_and(|install| install.phase == Phase::ResettingLog)
     }
 
-    /// The install can no longer be abandoned: the old log will be replaced.
-    pub(super) fn loading(&self) -> bool {
-        self.install.as_ref().is_some_and(|install| install.stage != Stage::Fetching)
+    /// Whether the install has finished fetching and can no longer be abandoned.
+    pub(super) fn is_finishing_install(&self) -> bool {
+        self.install.as_ref().is_some_and(|install| install.phase != Phase::Fetching)
     }
 }

@@ -7,70 +7,74 @@ use crate::core::{Replica, State};
 
 impl Replica {
     /// Describes the first invariant that does not hold.
-    pub fn invariants(&self) -> Result<(), String> {
-        let (log, base, last) = (self.log(), self.log().base().index, self.log().last());
-        let check = |yes: bool, what: &str| if yes { Ok(()) } else { Err(what.to_owned()) };
+    pub fn check_invariants(&self) -> Result<(), String> {
+        let (log, base, last) = (self.log(), self.log().base().index, self.log().last_index());
+        let check = |condition: bool, message: &str| if condition { Ok(()) } else { Err(message.to_owned()) };
 
-        // Positions: the log contains the commit point, what is durable has no gap, and the superblock is
-        // behind both.
+        // The commit index lies within the log, the durable prefix has no gap, and the hard state is not ahead of the disk.
         check(self.commit <= last, "the commit point lies beyond the log")?;
         check(self.commit >= base, "the log's base is not committed")?;
         check(self.durable() <= last, "the durable index lies beyond the log")?;
         let gap = log.first_missing();
         check(gap.is_none_or(|gap| gap > self.durable()), "a lost slot counts as durable")?;
-        let marks = self.marks();
+        let hard_state = self.hard_state();
         check(
-            marks.commit <= self.durable().max(base),
+            hard_state.commit <= self.durable().max(base),
             "the superblock's commit point is ahead of this disk",
         )?;
-        check(self.following.verified() <= last, "the verified index lies beyond the log")?;
+        check(self.follower.verified_index() <= last, "the verified index lies beyond the log")?;
 
-        // Promises: never behind the log, and never announced before they are on the disk.
+        // The promised epoch is never behind the log, and messages are deferred only until it is durable.
         check(self.promise.durable_epoch() <= self.promised(), "the durable promise is ahead of memory")?;
-        let history = log.epoch(last).unwrap_or_default();
-        check(history <= self.promised(), "the log has a batch of an epoch that was never promised")?;
+        let last_epoch = log.epoch(last).unwrap_or_default();
+        check(last_epoch <= self.promised(), "the log has a batch of an epoch that was never promised")?;
         let is_durable = self.promise.is_durable();
         check(
-            self.promise.held_count() == 0 || !is_durable,
+            self.promise.deferred_count() == 0 || !is_durable,
             "messages are held although the promise is durable",
         )?;
 
-        // Configurations: one voter at a time.
-        let whole = log.first_unknown().is_none(); // A lost slot may hide a change.
-        for pair in log.configs().windows(2).filter(|_| whole) {
+        // Consecutive configurations differ by at most one voter.
+        let is_complete = log.first_unknown().is_none(); // A lost slot may hide a change.
+        for pair in log.configs().windows(2).filter(|_| is_complete) {
             let (before, after) = (&pair[0].1, &pair[1].1);
-            let known = !before.members().is_empty(); // A new node starts without members.
-            check(!known || after.follows(before), "two voters changed at once")?;
+            let has_members = !before.members().is_empty(); // A new node starts without members.
+            check(!has_members || after.can_follow(before), "two voters changed at once")?;
         }
 
         match &self.state {
             State::Leader(state) => {
-                let voted = self.promise.has_durable_vote_for(self.member_id());
+                let has_voted = self.promise.has_durable_vote_for(self.member_id());
                 check(
-                    voted,
+                    has_voted,
                     "the leader's vote for \
                     itself is not durable",
                 )?;
                 check(
-                    log.first_unknown().is_none() && !self.disk.is_cutting(),
+                    log.first_unknown().is_none() && !self.disk.is_truncating(),
                     "the leader's log is incomplete",
                 )?;
-                check(!self.is_stateless() || self.losses.stands_in(), "the leader has no state")?;
                 check(
-                    state.start <= last && log.epoch(state.start).is_none_or(|e| e == self.promised()),
+                    !self.is_stateless() || self.data_loss.allows_stateless_leader(),
+                    "the leader has no state",
+                )?;
+                check(
+                    state.start_index <= last
+                        && log.epoch(state.start_index).is_none_or(|e| e == self.promised()),
                     "the leader's epoch has no opening batch",
                 )?;
-                let ahead = self.peers.iter().any(|peer| peer.matched > last);
-                check(!ahead, "a follower has more of this epoch than its leader")?;
-                let own = |at: &Index| *at > self.commit && log.epoch(*at) == Some(self.promised());
-                let open = log.configs().iter().filter(|(at, _)| own(at)).count();
-                check(open <= 1, "a change was proposed while another was not committed")?;
-                let early = state.reads.iter().any(|read| read.index() < state.start);
-                check(!early, "a read index precedes the epoch's first commit")
+                let is_peer_ahead = self.peers.iter().any(|peer| peer.match_index > last);
+                check(!is_peer_ahead, "a follower has more of this epoch than its leader")?;
+                let is_pending =
+                    |index: &Index| *index > self.commit && log.epoch(*index) == Some(self.promised());
+                let pending_changes = log.configs().iter().filter(|(index, _)| is_pending(index)).count();
+                check(pending_changes <= 1, "a change was proposed while another was not committed")?;
+                let has_early_read = state.reads.iter().any(|read| read.index() < state.start_index);
+                check(!has_early_read, "a read index precedes the epoch's first commit")
             }
             State::Candidate(ballot) => {
-                let voted = self.vote() == Some(self.member_id());
-                check(ballot.resolve || voted, "the candidate has not voted for itself")?;
+                let has_voted = self.vote() == Some(self.member_id());
+                check(ballot.resolve_only || has_voted, "the candidate has not voted for itself")?;
                 check(ballot.epoch == self.promised(), "the candidate has not promised its own epoch")
             }
             State::PreCandidate(_) | State::Follower { .. } => Ok(()),

@@ -5,22 +5,20 @@ use quorate_base::{Fingerprint, Incarnation, Member, MemberId, Membership, Role}
 
 use crate::core::Replica;
 
-/// The feature level from which on keys are recorded: release 0.2.0 ignores them, and would drop them from the
-/// configuration.
-const LEVEL: u16 = 2;
+/// The first feature level at which keys are recorded. Release 0.2.0 would drop them from the configuration.
+const KEYS_FEATURE_LEVEL: u16 = 2;
 
 impl Replica {
-    /// This node has proved that its data directory has this key.
-    pub fn note_key(&mut self, node: MemberId, key: Fingerprint) {
+    /// Records the directory key with which `node` has authenticated.
+    pub fn set_key(&mut self, node: MemberId, key: Fingerprint) {
         if node == self.member_id() {
             self.key = Some(key);
         } else {
-            self.known(node).key = Some(key);
+            self.incarnation_state(node).key = Some(key);
         }
     }
 
-    /// The recorded keys of the members: those in the newest configuration, and in older ones in this log, whose members
-    /// may still vote.
+    /// The member keys from all configurations in the log. Older configurations count, because their members may still vote.
     pub fn keys(&self) -> Vec<(MemberId, Fingerprint)> {
         let members = self.log.configs().iter().flat_map(|(_, config)| config.members());
         let key = |member: &Member| {
@@ -32,36 +30,38 @@ impl Replica {
         keys
     }
 
-    /// On the leader, with no plan in progress: whether there are keys to record.
-    pub(super) fn lacks_keys(&self) -> bool {
-        self.config().members().iter().any(|member| self.unrecorded(member, true).is_some())
+    /// Whether the leader knows keys that the configuration lacks. Used only while no plan is in progress.
+    pub(super) fn has_unrecorded_keys(&self) -> bool {
+        self.config().members().iter().any(|member| self.unrecorded_key(member, true).is_some())
     }
 
     /// On the leader: whether its own key is still to be recorded. Until then a joining node cannot verify it.
-    pub(super) fn lacks_own_key(&self) -> bool {
-        self.config().member(self.options.me).is_some_and(|me| self.unrecorded(me, false).is_some())
+    pub(super) fn is_own_key_unrecorded(&self) -> bool {
+        self.config()
+            .member(self.options.node_id)
+            .is_some_and(|member| self.unrecorded_key(member, false).is_some())
     }
 
-    /// The configuration with the keys that this node knows and that are not recorded yet.
-    pub(super) fn with_keys(&self, config: Membership, names_learners: bool) -> Membership {
-        let complete = |member: &Member| {
-            let (incarnation, key) = self.unrecorded(member, names_learners)?;
+    /// Returns `config` with all known but unrecorded keys added.
+    pub(super) fn with_keys(&self, config: Membership, include_learners: bool) -> Membership {
+        let add_key = |member: &Member| {
+            let (incarnation, key) = self.unrecorded_key(member, include_learners)?;
             Some(Member { incarnation, key: Some(key), ..member.clone() })
         };
-        let completed: Vec<Member> = config.members().iter().filter_map(complete).collect();
-        completed.into_iter().fold(config, |config, member| config.with(member))
+        let updated: Vec<Member> = config.members().iter().filter_map(add_key).collect();
+        updated.into_iter().fold(config, |config, member| config.with_member(member))
     }
 
-    /// The incarnation and key of a member, if they are known and not recorded. For a learner that stays one, both are
-    /// recorded together, once it has caught up: until then another disk may take its place.
-    fn unrecorded(&self, member: &Member, names_learners: bool) -> Option<(Incarnation, Fingerprint)> {
-        if self.level < LEVEL || member.key.is_some() {
+    /// The incarnation and key of `member`, if they are known but not yet recorded. For a permanent learner, both are recorded
+    /// only after it has caught up, because until then another disk may replace it.
+    fn unrecorded_key(&self, member: &Member, include_learners: bool) -> Option<(Incarnation, Fingerprint)> {
+        if self.feature_level < KEYS_FEATURE_LEVEL || member.key.is_some() {
             return None;
         }
-        let is_named = member.incarnation != Incarnation::OPEN;
+        let has_incarnation = member.incarnation != Incarnation::UNKNOWN;
         let incarnation = match member.role {
-            _ if is_named => member.incarnation,
-            Role::Learner if names_learners && self.is_caught_up(member.id) => {
+            _ if has_incarnation => member.incarnation,
+            Role::Learner if include_learners && self.is_caught_up(member.id) => {
                 self.incarnation_of(member.id)?
             }
             _ => return None,

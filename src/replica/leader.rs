@@ -4,148 +4,156 @@ use std::collections::VecDeque;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
-use quorate_journal::parcel::StoreIn;
-use quorate_journal::{Builder, flag};
+use quorate_journal::message::StoreIn;
+use quorate_journal::{BatchBuilder, flag};
 
 use crate::Msg;
 use crate::core::{Effect, Replica, State};
 use crate::lease::Lease;
 use crate::member::config_batch;
-use crate::msg::{Append, LogPoint};
-use crate::peer::{Mode, Peer};
-use crate::reads::Read;
+use crate::msg::{Append, LogPosition};
+use crate::peer::{Peer, ReplicationMode};
+use crate::reads::PendingRead;
 
 /// The maximum number of bytes of batches in a message, unless a single batch is larger.
-const MESSAGE_BYTES: usize = 1 << 20;
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The state of a leader in its epoch.
 #[derive(Clone, Debug)]
 pub(super) struct LeaderState {
-    /// The index of the batch that opened the epoch. No batch counts as newly committed before this one is.
-    pub start: Index,
+    /// The index of the epoch's first batch. The commit index does not advance until this batch is committed.
+    pub start_index: Index,
     pub tick_at: Nanos,
-    /// Cluster time, and this node's clock, when the epoch began.
-    ticks: Nanos,
-    pub(super) since: Nanos,
-    /// Number of the last probe. A read waits until a quorum has answered a probe that was sent after the read arrived.
-    pub(super) probe: u64,
-    /// The probe was sent with some append: a later read needs a new number.
-    pub(super) probe_sent: bool,
+    /// The cluster time at the start of the epoch. `elected_at` is the local time at the same moment.
+    start_ticks: Nanos,
+    pub(super) elected_at: Nanos,
+    /// The current *read round*, a counter that appends carry and followers echo. A read waits until a quorum has acknowledged a
+    /// round that was first sent after the read arrived. This proves that the node was still the leader then.
+    pub(super) read_round: u64,
+    /// Whether an append has carried the current round, so that a later read needs a new round.
+    pub(super) read_round_sent: bool,
     pub(super) lease: Lease,
-    pub reads: VecDeque<Read>,
-    /// Reads that arrived before the opening batch was committed.
-    pub early: Vec<(MemberId, u64)>,
-    /// Leadership is being transferred to this node; given up at that time.
-    pub heir: Option<(NodeId, Nanos)>,
-    /// The durable index of this node's disk, and since when the disk has been behind the log.
+    pub reads: VecDeque<PendingRead>,
+    /// Reads that arrived before the epoch's first batch was committed.
+    pub deferred_reads: Vec<(MemberId, u64)>,
+    /// The target and deadline of a leadership transfer. The target becomes `NodeId(0)` once `TimeoutNow` has been sent.
+    pub transferee: Option<(NodeId, Nanos)>,
+    /// The local durable index, and the time since which the local disk has been stalled or lagging.
     disk_behind_since: Option<(Index, Nanos)>,
-    /// The commit point, and since when it has not advanced although the log has more.
-    stuck_since: Option<(Index, Nanos)>,
+    /// The commit index, and the time since which it has not advanced despite uncommitted batches.
+    commit_stalled_since: Option<(Index, Nanos)>,
 }
 
 impl LeaderState {
-    /// Gives probes sent from now on a new number, if the current one has been sent.
-    pub(super) fn renumber_probe(&mut self) {
-        if self.probe_sent {
-            self.probe += 1;
-            self.probe_sent = false;
+    /// Starts a new read round, if the current round has already been sent.
+    pub(super) fn next_read_round(&mut self) {
+        if self.read_round_sent {
+            self.read_round += 1;
+            self.read_round_sent = false;
         }
     }
 }
 
-/// Why a proposal is refused.
+/// Why a proposal was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum ProposeError {
     #[error("this node does not lead")]
     NotLeader,
     #[error("the leader has not committed anything in its epoch yet; try again shortly")]
-    TooEarly,
+    NoCommitInEpoch,
     #[error("another membership change is under way; wait until it is committed")]
-    Pending,
+    ChangePending,
     #[error("a plan takes at most {} steps; ask for fewer changes at once", quorate_base::STEPS_MAX)]
-    TooLong,
+    TooManySteps,
     #[error("a cluster has at most {} members", quorate_base::MEMBERS_MAX)]
-    TooMany,
+    TooManyMembers,
     #[error("members change one voter at a time, and one must remain")]
-    TwoAtOnce,
+    InvalidVoterChange,
     #[error("the log is full; wait for the snapshot that makes room, and see /status if it is delayed")]
-    Full,
+    LogFull,
     #[error("leadership is being handed over")]
-    Leaving,
+    TransferInProgress,
     #[error("no such member, or it is not ready")]
-    NotReady,
+    MemberNotReady,
     #[error("too few of the remaining voters respond; start them first, or remove one that is down")]
-    TooFewLeft,
+    WouldLoseQuorum,
 }
 
 impl Replica {
     pub(super) fn become_leader(&mut self, now: Nanos) {
-        assert!(self.log.first_unknown().is_none() && !self.disk.is_cutting());
+        assert!(self.log.first_unknown().is_none() && !self.disk.is_truncating());
         assert!(self.promise.has_durable_vote_for(self.member_id()));
-        self.counts.led = self.promised();
-        let next = self.log.last().next();
-        self.peers.iter_mut().for_each(|peer| peer.begin(next, now));
+        self.stats.last_led_epoch = self.promised();
+        let next = self.log.last_index().next();
+        self.peers.iter_mut().for_each(|peer| peer.reset(next, now));
         // If a fetched state is being loaded, its file is still needed: the snapshot before it may be damaged.
-        if !self.loading() {
+        if !self.is_finishing_install() {
             self.abandon_install();
         }
-        self.following.set_leader(self.options.me);
+        self.follower.set_leader(self.options.node_id);
         self.state = State::Leader(LeaderState {
-            start: next,
+            start_index: next,
             tick_at: now,
-            ticks: self.log.ticks(),
-            since: now,
-            probe: 1,
-            probe_sent: false,
+            start_ticks: self.log.ticks(),
+            elected_at: now,
+            read_round: 1,
+            read_round_sent: false,
             lease: Lease::default(),
             reads: VecDeque::new(),
-            early: Vec::new(),
-            heir: None,
+            deferred_reads: Vec::new(),
+            transferee: None,
             disk_behind_since: None,
-            stuck_since: None,
+            commit_stalled_since: None,
         });
-        let batch = self.seal(Builder::default(), flag::OPEN, 0, self.cluster_time(now));
+        let batch = self.seal(BatchBuilder::default(), flag::EPOCH_START, 0, self.cluster_time(now));
         self.append(batch);
     }
 
-    /// Cluster time: the leader's clock, continued from the last batch.
+    /// The cluster time. Each leader continues it from the last batch, using its own monotonic clock.
     pub fn cluster_time(&self, now: Nanos) -> Nanos {
         match &self.state {
-            State::Leader(state) => state.ticks.plus(now.since(state.since)),
+            State::Leader(state) => state.start_ticks.plus(now.since(state.elected_at)),
             _ => self.log.ticks(),
         }
     }
 
     /// Bytes in memory that wait for this node's disk.
     pub fn unwritten_bytes(&self) -> usize {
-        self.log.bytes(self.durable(), self.log.last())
+        self.log.bytes_between(self.durable(), self.log.last_index())
     }
 
-    /// The disks of other nodes can commit without this one, but a leader must not get too far ahead of its own disk.
-    pub fn outruns_disk(&self) -> bool {
-        self.unwritten_bytes() > self.options.owed_bytes
+    /// Whether too many bytes wait for the local disk. Followers can commit without that disk, so the backlog needs its own
+    /// limit.
+    pub fn is_disk_backlogged(&self) -> bool {
+        self.unwritten_bytes() > self.options.unwritten_bytes_max
     }
 
     /// The number of batches in the log that are not committed.
-    pub fn uncommitted(&self) -> u64 {
-        self.log.last().0 - self.commit.0
+    pub fn uncommitted_count(&self) -> u64 {
+        self.log.last_index().0 - self.commit.0
     }
 
-    /// The memory that these take, in bytes.
+    /// The memory size of the uncommitted batches.
     pub fn uncommitted_bytes(&self) -> usize {
-        self.log.bytes(self.commit, self.log.last())
+        self.log.bytes_between(self.commit, self.log.last_index())
     }
 
-    pub fn may_propose(&self) -> bool {
-        matches!(&self.state, State::Leader(state) if state.heir.is_none()) && !self.is_stateless()
+    pub fn can_propose(&self) -> bool {
+        matches!(&self.state, State::Leader(state) if state.transferee.is_none()) && !self.is_stateless()
     }
 
     /// Appends a body of commands as the next batch.
-    pub fn propose(&mut self, now: Nanos, wall_ms: u64, body: Builder, flags: u16) -> Result<Index, Refusal> {
+    pub fn propose(
+        &mut self,
+        now: Nanos,
+        wall_ms: u64,
+        body: BatchBuilder,
+        flags: u16,
+    ) -> Result<Index, ProposeError> {
         match &self.state {
-            State::Leader(_) if self.may_propose() => {}
-            State::Leader(_) => return Err(Refusal::Leaving),
-            _ => return Err(Refusal::NotLeader),
+            State::Leader(_) if self.can_propose() => {}
+            State::Leader(_) => return Err(ProposeError::TransferInProgress),
+            _ => return Err(ProposeError::NotLeader),
         }
         let batch = self.seal(body, flags, wall_ms, self.cluster_time(now));
         let index = batch.index();
@@ -157,171 +165,180 @@ impl Replica {
         Ok(index)
     }
 
-    /// Proposes a configuration. It is in force as soon as it is appended, and committed when a majority of it has it.
+    /// Proposes a configuration, which takes effect as soon as it is appended. As in Raft's single-server changes, the leader
+    /// must have committed a batch of its epoch, and only one change may be pending.
     pub fn propose_config(
         &mut self,
         now: Nanos,
         wall_ms: u64,
         config: &Membership,
-    ) -> Result<Index, Refusal> {
-        if self.leads().is_none() {
-            return Err(if self.is_leader() { Refusal::TooEarly } else { Refusal::NotLeader });
+    ) -> Result<Index, ProposeError> {
+        if self.leader_epoch().is_none() {
+            return Err(if self.is_leader() {
+                ProposeError::NoCommitInEpoch
+            } else {
+                ProposeError::NotLeader
+            });
         }
-        if self.log.config_at() > self.commit && !planted::is(Bug::TwoChangesAtOnce) {
-            return Err(Refusal::Pending);
+        if self.log.config_index() > self.commit && !planted::is(Bug::TwoChangesAtOnce) {
+            return Err(ProposeError::ChangePending);
         }
-        if !config.follows(self.config()) {
-            return Err(Refusal::TwoAtOnce);
+        if !config.can_follow(self.config()) {
+            return Err(ProposeError::InvalidVoterChange);
         }
         if self.space.is_full() {
-            return Err(Refusal::Full); // The remaining space is for the batch that makes a snapshot.
+            return Err(ProposeError::LogFull); // The remaining space is reserved for the batch that triggers a snapshot.
         }
         let index = self.propose(now, wall_ms, config_batch(config), flag::CONFIG)?;
-        self.end_lease(false); // From now on other nodes may elect a leader.
+        self.end_lease(false); // The voters that granted the lease may no longer form a quorum.
         Ok(index)
     }
 
-    /// Transfers leadership to `heir` once its log is complete. Nothing is proposed meanwhile.
-    pub fn transfer(&mut self, now: Nanos, heir: NodeId) -> Result<(), Refusal> {
-        let ready =
-            self.config().voters().any(|m| m.id == heir && self.peer_of(m).is_some_and(Peer::may_lead));
-        let until = now.plus(self.options.timing.patience);
-        let State::Leader(state) = &mut self.state else { return Err(Refusal::NotLeader) };
-        if !ready {
-            return Err(Refusal::NotReady);
+    /// Transfers leadership to `transferee` once its log is complete. Nothing is proposed meanwhile.
+    pub fn transfer_leadership(&mut self, now: Nanos, transferee: NodeId) -> Result<(), ProposeError> {
+        let is_ready =
+            self.config().voters().any(|m| m.id == transferee && self.peer_of(m).is_some_and(Peer::can_lead));
+        let deadline = now.plus(self.options.timing.election_timeout);
+        let State::Leader(state) = &mut self.state else { return Err(ProposeError::NotLeader) };
+        if !is_ready {
+            return Err(ProposeError::MemberNotReady);
         }
-        state.heir = Some((heir, until));
+        state.transferee = Some((transferee, deadline));
         self.finish_step(now);
         Ok(())
     }
 
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
-    pub(super) fn on_appended(
+    pub(super) fn on_append_response(
         &mut self,
         now: Nanos,
         from: MemberId,
         epoch: Epoch,
-        probe: u64,
+        read_round: u64,
         received: Index,
         durable: Index,
         snapshot: Index,
     ) {
         if epoch > self.promised() {
-            return self.raise(now, epoch);
+            return self.advance_epoch(now, epoch);
         }
         let State::Leader(_) = self.state else { return };
-        let last = self.log.last();
+        let last = self.log.last_index();
         if epoch != self.promised() && !planted::is(Bug::SkipAckEpoch) {
-            return; // An answer of another epoch does not count.
+            return; // Ignore responses from earlier epochs.
         }
-        let patience = self.options.timing.patience;
-        self.remember_held(from, durable);
+        let election_timeout = self.options.timing.election_timeout;
+        self.record_ack(from, durable);
         let Some(peer) = self.peer_mut(from.id) else { return };
         peer.last_contact = now;
-        peer.lacks = peer.lacks.saturating_sub(1);
-        peer.answer(now, probe);
-        peer.snapshot = snapshot; // Its current value: a replaced disk has no snapshot.
-        if durable > peer.matched || peer.mode == Mode::Streaming && received > peer.received {
-            peer.moved_at = now;
+        peer.needs_snapshot_countdown = peer.needs_snapshot_countdown.saturating_sub(1);
+        peer.on_read_round_acked(now, read_round);
+        peer.snapshot = snapshot; // This may decrease, because a replaced disk has no snapshot.
+        if durable > peer.match_index || peer.mode == ReplicationMode::Streaming && received > peer.received {
+            peer.progress_at = now;
         }
-        if durable > peer.matched {
+        if durable > peer.match_index {
             assert!(durable <= last, "node {from} acknowledges batch {durable}, the log ends at {last}");
-            peer.matched = durable;
+            peer.match_index = durable;
         }
-        // The follower answers heartbeats but makes no progress: something was lost on the way. (While it fetches a snapshot,
-        // it only reports that it is alive.) Batches that it has received are not sent again, even if they are not durable
-        // there.
-        let lacks = match peer.mode {
-            Mode::Streaming => received.next() < peer.next,
-            _ => peer.matched < last,
+        // If the follower responds but makes no progress for an election timeout, a message was lost, so probe again. A follower
+        // that fetches a snapshot sends only heartbeat responses. Received batches are not resent, even if they are not durable
+        // yet.
+        let is_behind = match peer.mode {
+            ReplicationMode::Streaming => received.next() < peer.next_index,
+            _ => peer.match_index < last,
         };
         match peer.mode {
-            Mode::Probing => peer.stream_after(received),
-            Mode::Snapshot(index) if received >= index => peer.stream_after(received),
-            _ if lacks && now.since(peer.moved_at) > patience && !planted::is(Bug::NeverResend) => {
-                peer.moved_at = now;
+            ReplicationMode::Probing => peer.stream_after(received),
+            ReplicationMode::Snapshot(index) if received >= index => peer.stream_after(received),
+            _ if is_behind
+                && now.since(peer.progress_at) > election_timeout
+                && !planted::is(Bug::NeverResend) =>
+            {
+                peer.progress_at = now;
                 peer.probe_from(received.next());
-                self.counts.resends += 1;
+                self.stats.resends += 1;
             }
-            Mode::Streaming => peer.received = received.min(peer.next.prev()).max(peer.received),
-            Mode::Snapshot(_) => {}
+            ReplicationMode::Streaming => {
+                peer.received = received.min(peer.next_index.prev()).max(peer.received)
+            }
+            ReplicationMode::Snapshot(_) => {}
         }
     }
 
-    /// The answer says nothing about its log, but the node follows: it counts for this leader's quorum and for reads.
-    pub(super) fn on_alive(&mut self, now: Nanos, from: NodeId, epoch: Epoch, probe: u64) {
+    /// A heartbeat response carries no log position. It counts only for the leader's quorum check and for reads.
+    pub(super) fn on_heartbeat_response(&mut self, now: Nanos, from: NodeId, epoch: Epoch, read_round: u64) {
         if self.is_leader()
             && epoch == self.promised()
             && let Some(peer) = self.peer_mut(from)
         {
             peer.last_contact = now;
-            peer.answer(now, probe);
+            peer.on_read_round_acked(now, read_round);
         }
     }
 
-    pub(super) fn on_mismatch(
+    pub(super) fn on_append_rejected(
         &mut self,
         now: Nanos,
         from: NodeId,
         epoch: Epoch,
-        probe: u64,
+        read_round: u64,
         hint: Index,
         hint_epoch: Epoch,
     ) {
         if epoch > self.promised() {
-            return self.raise(now, epoch);
+            return self.advance_epoch(now, epoch);
         }
         if !self.is_leader() || epoch != self.promised() || planted::is(Bug::NeverResend) {
             return;
         }
-        let agree = self.log.last_at_most(hint, hint_epoch);
+        let common_index = self.log.find_conflict_by_epoch(hint, hint_epoch);
         let Some(peer) = self.peer_mut(from) else { return };
         peer.last_contact = now;
-        peer.answer(now, probe);
-        peer.moved_at = now;
-        peer.probe_from(agree.next());
+        peer.on_read_round_acked(now, read_round);
+        peer.progress_at = now;
+        peer.probe_from(common_index.next());
     }
 
-    /// Commits what a majority of the configuration in force at each index holds, if that includes the opening batch. On a
-    /// leader, nothing else commits.
+    /// Advances the commit index to the highest index that is durable on a majority of the configuration in effect there. Batches
+    /// of earlier epochs commit only together with this epoch's first batch (Raft, section 5.4.2).
     pub(super) fn try_commit(&mut self, now: Nanos) {
         let State::Leader(state) = &self.state else { return };
-        let start = state.start;
-        // A configuration is only proposed when the one before it is committed, with everything below it. So at most the last
-        // two must be counted. A node that joined later could not count the oldest ones anyway: the founding configuration is
-        // in no log.
+        let start_index = state.start_index;
+        // A configuration is proposed only after the previous one is committed, so only the last two need to be counted. A node
+        // that joined later could not count the oldest anyway, because the founding configuration is in no log.
         let configs = self.log.configs();
         let newest = configs.len() - 1;
         let first = newest.saturating_sub(1);
-        let mut target = configs[first].0.min(self.log.last()).max(self.commit);
-        for (place, (at, config)) in configs.iter().enumerate().skip(first) {
-            let next = configs.get(place + 1).map(|next| next.0);
+        let mut new_commit = configs[first].0.min(self.log.last_index()).max(self.commit);
+        for (position, (index, config)) in configs.iter().enumerate().skip(first) {
+            let next = configs.get(position + 1).map(|next| next.0);
             if next.is_some_and(|next| next <= self.commit) {
                 continue; // An older configuration need not count committed batches again.
             }
-            let before = &self.log.config_of(self.commit).1;
-            let counts = if planted::is(Bug::CountWrongConfig) { before } else { config };
-            let reach = counts.quorum_index(|member| self.matched(member));
-            if place > first && reach < *at {
+            let committed_config = &self.log.config_for(self.commit).1;
+            let quorum_config = if planted::is(Bug::CountWrongConfig) { committed_config } else { config };
+            let quorum_index = quorum_config.quorum_index(|member| self.match_index(member));
+            if position > first && quorum_index < *index {
                 break;
             }
-            // The entry that brings in a configuration also needs a majority of the previous one, in which a replaced disk
-            // still counts as a voter, though it cannot answer.
-            target = target.max(next.map_or(reach, |next| reach.min(next.prev())));
-            if next.is_some_and(|next| reach < next) {
+            // A configuration entry also needs a majority of the previous configuration. There a replaced disk still counts as a
+            // voter, although it cannot respond.
+            new_commit = new_commit.max(next.map_or(quorum_index, |next| quorum_index.min(next.prev())));
+            if next.is_some_and(|next| quorum_index < next) {
                 break;
             }
         }
-        if (target >= start || planted::is(Bug::CountOldEpochs)) && target > self.commit {
-            self.raise_commit(target);
+        if (new_commit >= start_index || planted::is(Bug::CountOldEpochs)) && new_commit > self.commit {
+            self.advance_commit(new_commit);
             let State::Leader(state) = &mut self.state else { return };
-            for (from, id) in std::mem::take(&mut state.early) {
-                self.take_read(now, from, id);
+            for (from, id) in std::mem::take(&mut state.deferred_reads) {
+                self.enqueue_read(now, from, id);
             }
-            if self.log.config_at() <= self.commit && !self.config().is_voter(self.member_id()) {
-                // This node was removed, and the removal is committed: the others continue without it.
+            if self.log.config_index() <= self.commit && !self.config().is_voter(self.member_id()) {
+                // This node's removal is committed. Broadcast the commit index and step down.
                 self.broadcast(now);
-                self.follow(now, None);
+                self.become_follower(now, None);
             }
         }
     }
@@ -329,126 +346,138 @@ impl Replica {
     // Timers and sending.
 
     pub(super) fn has_active_quorum(&self, now: Nanos, config: &Membership) -> bool {
-        let lives = |member: &&Member| match member.id == self.options.me {
-            true => member.is(self.incarnation()),
+        let is_active = |member: &&Member| match member.id == self.options.node_id {
+            true => member.has_incarnation(self.incarnation()),
             false => self
                 .peer_of(member)
-                .is_some_and(|peer| now.since(peer.last_contact) < self.options.timing.patience),
+                .is_some_and(|peer| now.since(peer.last_contact) < self.options.timing.election_timeout),
         };
-        config.voters().filter(lives).count() >= config.majority()
+        config.voters().filter(is_active).count() >= config.majority()
     }
 
     pub(super) fn tick_leader(&mut self, now: Nanos) {
         let timing = self.options.timing;
         if !self.has_active_quorum(now, self.config()) {
-            return self.follow(now, None); // No majority answers: another node may lead by now.
+            return self.become_follower(now, None); // Without a quorum, another node may already have been elected.
         }
         if self.is_stateless() && !self.transfer_to_stateful_node(now) {
-            return self.follow(now, None);
+            return self.become_follower(now, None);
         }
-        let (durable, commit, last) = (self.durable(), self.commit, self.log.last());
-        let fetching = self.peers.iter().any(|peer| matches!(peer.mode, Mode::Snapshot(_)));
+        let (durable, commit, last) = (self.durable(), self.commit, self.log.last_index());
+        let is_sending_snapshot =
+            self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
-        // The followers answer but append nothing. For example, their logs are full, only a snapshot would free space, and
-        // this leader's last batches come before it. Another node's log may lack these batches, so another node should lead.
-        state.stuck_since = match state.stuck_since {
-            _ if commit == last || fetching => None,
-            Some((at, since)) if at == commit => Some((at, since)),
+        // Step down if the followers respond but nothing commits. For example, their logs may be too full for the batches that
+        // precede the next snapshot. A new leader may not have those batches and can then make progress.
+        state.commit_stalled_since = match state.commit_stalled_since {
+            _ if commit == last || is_sending_snapshot => None,
+            Some((index, since)) if index == commit => Some((index, since)),
             _ => Some((commit, now)),
         };
-        if state.stuck_since.is_some_and(|(_, since)| now.since(since) > Nanos(8 * timing.patience.0)) {
-            return self.follow(now, None);
+        if state
+            .commit_stalled_since
+            .is_some_and(|(_, since)| now.since(since) > Nanos(8 * timing.election_timeout.0))
+        {
+            return self.become_follower(now, None);
         }
         state.tick_at = now.plus(Nanos(timing.heartbeat.0 / 2));
         if timing.lease {
-            state.renumber_probe(); // The answers renew the lease.
+            state.next_read_round(); // The responses to the new round renew the lease.
         }
-        if state.heir.is_some_and(|(_, until)| now >= until) {
-            state.heir = None;
+        if state.transferee.is_some_and(|(_, deadline)| now >= deadline) {
+            state.transferee = None;
         }
-        // A disk that makes no progress for this long is as good as failed, and so is one that keeps falling behind: another
-        // node should lead.
-        let lags = self.log.bytes(durable, last) > self.options.owed_bytes / 2;
+        // Transfer leadership if the local disk stalls, or keeps lagging, for longer than an election timeout.
+        let is_lagging = self.log.bytes_between(durable, last) > self.options.unwritten_bytes_max / 2;
         state.disk_behind_since = match state.disk_behind_since {
             _ if durable == last => None,
-            Some((at, since)) if at == durable || lags => Some((durable, since)),
+            Some((index, since)) if index == durable || is_lagging => Some((durable, since)),
             _ => Some((durable, now)),
         };
-        let owed = state.disk_behind_since.filter(|(_, since)| now.since(*since) > timing.patience);
-        // If no other disk has written the batch either, all disks are slow, and no other node would lead better.
-        if let Some((at, since)) = owed
-            && state.heir.is_none()
-            && let Some(heir) = self.best_heir()
-            && self.peer(heir).is_some_and(|peer| peer.matched > at)
+        let disk_stall =
+            state.disk_behind_since.filter(|(_, since)| now.since(*since) > timing.election_timeout);
+        // Transfer only to a node whose disk is ahead. If all disks are slow, a transfer does not help.
+        if let Some((index, since)) = disk_stall
+            && state.transferee.is_none()
+            && let Some(transferee) = self.best_transferee()
+            && self.peer(transferee).is_some_and(|peer| peer.match_index > index)
         {
-            let (first, ms) = (at.next(), now.since(since).as_millis());
-            self.out.push(Effect::Tell(format!(
+            let (first, ms) = (index.next(), now.since(since).as_millis());
+            self.effects.push(Effect::Log(format!(
                 "batch {first} has waited {ms} ms for this disk, the election timeout is {} ms; transferring leadership to \
-                 node {heir}. Check the device under the data directory",
-                timing.patience.as_millis()
+                 node {transferee}. Check the device under the data directory",
+                timing.election_timeout.as_millis()
             )));
-            let _ = self.transfer(now, heir);
+            let _ = self.transfer_leadership(now, transferee);
         }
     }
 
     /// Sends every follower the batches that it lacks, as far as its window allows.
     pub(super) fn broadcast(&mut self, now: Nanos) {
         let heartbeat = self.options.timing.heartbeat;
-        let last = self.log.last();
-        let leased = self.has_lease(now);
+        let last = self.log.last_index();
+        let has_lease = self.has_lease(now);
         self.track_fetches(now);
-        for place in 0..self.peers.len() {
-            if !self.peers[place].link {
+        for peer_index in 0..self.peers.len() {
+            if !self.peers[peer_index].connected {
                 continue;
             }
-            if self.peers[place].next <= self.log.base().index
-                && !matches!(self.peers[place].mode, Mode::Snapshot(_))
+            if self.peers[peer_index].next_index <= self.log.base().index
+                && !matches!(self.peers[peer_index].mode, ReplicationMode::Snapshot(_))
             {
-                self.offer_snapshot(now, place);
+                self.offer_snapshot(now, peer_index);
             }
             let State::Leader(state) = &self.state else { return };
-            let awaited = state.reads.back().map_or(0, |read| read.probe);
-            let peer = &self.peers[place];
-            let due = now.since(peer.sent_at) >= heartbeat || peer.sent_at == Nanos(0);
-            let wants_probe = peer.probe_sent < awaited && !leased && self.is_witness(now, peer);
+            let needed_round = state.reads.back().map_or(0, |read| read.read_round);
+            let peer = &self.peers[peer_index];
+            let heartbeat_due = now.since(peer.sent_at) >= heartbeat || peer.sent_at == Nanos(0);
+            let needs_read_ack =
+                peer.read_round_sent < needed_round && !has_lease && self.is_in_read_quorum(now, peer);
             match peer.mode {
-                Mode::Streaming => {
-                    while self.peers[place].next <= last && self.send_batches(now, place, due || wants_probe)
+                ReplicationMode::Streaming => {
+                    while self.peers[peer_index].next_index <= last
+                        && self.send_batches(now, peer_index, heartbeat_due || needs_read_ack)
                     {
                     }
-                    let peer = &self.peers[place];
-                    let news = peer.commit_sent < self.commit;
-                    if due && peer.sent_at != now || wants_probe && peer.probe_sent < awaited || news {
-                        self.send_append(now, place, Vec::new(), due || wants_probe);
+                    let peer = &self.peers[peer_index];
+                    let has_new_commit = peer.commit_sent < self.commit;
+                    if heartbeat_due && peer.sent_at != now
+                        || needs_read_ack && peer.read_round_sent < needed_round
+                        || has_new_commit
+                    {
+                        self.send_append(now, peer_index, Vec::new(), heartbeat_due || needs_read_ack);
                     }
                 }
-                Mode::Probing | Mode::Snapshot(_) => {
-                    if due || wants_probe {
-                        self.show_membership(self.peers[place].id);
-                        self.send_append(now, place, Vec::new(), true);
+                ReplicationMode::Probing | ReplicationMode::Snapshot(_) => {
+                    if heartbeat_due || needs_read_ack {
+                        self.send_membership(self.peers[peer_index].id);
+                        self.send_append(now, peer_index, Vec::new(), true);
                     }
                 }
             }
         }
-        self.hand_over(now);
+        self.maybe_send_timeout_now(now);
     }
 
     /// Sends one message with batches. Returns false if nothing more can be sent now.
     ///
-    /// A follower gets new batches even if its disk is slow, so that its clients see every write as soon as a majority has
-    /// it. Only the amount that waits for the disk is limited, since it waits in memory.
-    fn send_batches(&mut self, now: Nanos, place: usize, answer: bool) -> bool {
+    /// A follower receives new batches even if its disk is slow, so that its clients see a write as soon as it commits. Its
+    /// unwritten bytes are still limited, because they occupy memory.
+    fn send_batches(&mut self, now: Nanos, peer_index: usize, needs_response: bool) -> bool {
         let (bytes_max, count_max) = (self.options.window_bytes, self.options.window_count);
-        let peer = &self.peers[place];
+        let peer = &self.peers[peer_index];
         let (mut bytes, mut batches) = (0, Vec::new());
-        let mut next = peer.next;
-        while let Some(batch) = self.log.batch(next).or_else(|| peer.read_ahead(next)) {
+        let mut next = peer.next_index;
+        while let Some(batch) = self.log.batch(next).or_else(|| peer.prefetched_batch(next)) {
             let length = batch.block().len();
-            let under_way = (self.log.bytes(peer.received, next), (next.0 - peer.received.0) as usize);
-            let full = (under_way.0 > bytes_max || under_way.1 > count_max) && under_way.1 > 1;
-            let owes =
-                self.log.bytes(peer.matched, next) > self.options.owed_bytes && peer.matched < next.prev();
-            if full || owes || (!batches.is_empty() && bytes + length > MESSAGE_BYTES) {
+            let in_flight =
+                (self.log.bytes_between(peer.received, next), (next.0 - peer.received.0) as usize);
+            let is_window_full = (in_flight.0 > bytes_max || in_flight.1 > count_max) && in_flight.1 > 1;
+            let is_backlogged = self.log.bytes_between(peer.match_index, next)
+                > self.options.unwritten_bytes_max
+                && peer.match_index < next.prev();
+            if is_window_full || is_backlogged || (!batches.is_empty() && bytes + length > MESSAGE_BYTES_MAX)
+            {
                 break;
             }
             bytes += length;
@@ -456,64 +485,82 @@ impl Replica {
             next = next.next();
         }
         if batches.is_empty() {
-            let here = self.log.batch(next).is_some() || peer.read_ahead(next).is_some();
-            if next <= self.log.last() && !here && !peer.fetching {
-                let ticket = u64::from(peer.id.0);
-                self.peers[place].fetching = true;
-                self.out.push(Effect::Store(StoreIn::Fetch { ticket, from: next, bytes: MESSAGE_BYTES }));
+            let is_cached = self.log.batch(next).is_some() || peer.prefetched_batch(next).is_some();
+            if next <= self.log.last_index() && !is_cached && !peer.fetching {
+                let request_id = u64::from(peer.id.0);
+                self.peers[peer_index].fetching = true;
+                self.effects.push(Effect::Store(StoreIn::Fetch {
+                    request_id,
+                    from: next,
+                    bytes: MESSAGE_BYTES_MAX,
+                }));
             }
             return false;
         }
-        let peer = &mut self.peers[place];
-        if peer.has_all_sent() {
-            peer.moved_at = now; // From here on it has batches to acknowledge.
+        let peer = &mut self.peers[peer_index];
+        if peer.has_received_all() {
+            peer.progress_at = now; // The follower was idle, so its progress timeout starts now.
         }
-        // Its disk may be slow. Ask for an answer when the window is half full, so that it does not fill up for lack of one.
-        let half = 2 * self.log.bytes(peer.received, next.prev()) > bytes_max
+        // Request an immediate response once the window is half full, so that a slow disk on the follower does not stall the
+        // window.
+        let is_half_full = 2 * self.log.bytes_between(peer.received, next.prev()) > bytes_max
             || 2 * (next.0 - peer.received.next().0) as usize > count_max;
-        self.send_append(now, place, batches, answer || half);
-        self.peers[place].continue_from(next);
+        self.send_append(now, peer_index, batches, needs_response || is_half_full);
+        self.peers[peer_index].continue_from(next);
         true
     }
 
     pub(super) fn send_append(
         &mut self,
         now: Nanos,
-        place: usize,
+        peer_index: usize,
         batches: Vec<quorate_journal::Batch>,
-        answer: bool,
+        needs_response: bool,
     ) {
         let State::Leader(state) = &mut self.state else { return };
-        let probe = state.probe;
-        state.probe_sent = true;
-        self.note_probe(now);
-        let to = self.peers[place].id;
-        let index = self.peers[place].next.prev().max(self.log.base().index);
-        let prev = LogPoint {
+        let read_round = state.read_round;
+        state.read_round_sent = true;
+        self.record_read_round_sent(now);
+        let to = self.peers[peer_index].id;
+        let index = self.peers[peer_index].next_index.prev().max(self.log.base().index);
+        let prev = LogPosition {
             index,
             epoch: self.log.epoch(index).expect("a leader's log has no unknown slots"),
             chain: self.log.chain(index).expect("a leader's log has no unknown slots"),
         };
         let (epoch, commit) = (self.promised(), self.commit);
-        let (recycle, kept) = (self.recyclable(), self.kept());
-        self.send(to, Msg::Append(Append { epoch, probe, commit, prev, recycle, kept, answer, batches }));
-        let peer = &mut self.peers[place];
+        let (recyclable, min_match) = (self.recyclable(), self.min_match());
+        self.send(
+            to,
+            Msg::Append(Append {
+                epoch,
+                read_round,
+                commit,
+                prev,
+                recyclable,
+                min_match,
+                needs_response,
+                batches,
+            }),
+        );
+        let peer = &mut self.peers[peer_index];
         peer.sent_at = now;
-        if answer {
-            peer.ask(now, probe);
+        if needs_response {
+            peer.on_read_round_sent(now, read_round);
         }
         peer.commit_sent = commit;
     }
 
-    fn hand_over(&mut self, now: Nanos) {
-        let (last, epoch) = (self.log.last(), self.promised());
+    fn maybe_send_timeout_now(&mut self, now: Nanos) {
+        let (last, epoch) = (self.log.last_index(), self.promised());
         let State::Leader(state) = &mut self.state else { return };
-        let Some((heir, until)) = state.heir else { return };
-        if self.peers.iter().any(|peer| peer.id == heir && peer.matched == last && peer.link) {
-            // Sent once; if the transfer fails, the leader resumes at `until`.
-            state.heir = Some((NodeId(0), until.min(now.plus(self.options.timing.patience))));
-            self.end_lease(true); // The heir may campaign at once: followers release it from the lease.
-            self.send(heir, Msg::TakeOver { epoch });
+        let Some((transferee, deadline)) = state.transferee else { return };
+        if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last && peer.connected) {
+            // Clear the target so that `TimeoutNow` is sent only once. If the transfer fails, the leader resumes at `deadline`.
+            state.transferee =
+                Some((NodeId(0), deadline.min(now.plus(self.options.timing.election_timeout))));
+            self.end_lease(true); // Followers ignore the lease when they vote for the transferee.
+            self.send(transferee, Msg::TimeoutNow { epoch });
         }
     }
 }

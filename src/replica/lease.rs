@@ -1,16 +1,16 @@
 //! The leader's lease: linearizable reads without a round of messages, for as long as no other node can become leader.
 //!
-//! Off by default, because it relies on clock rates: no clock may run a third faster than another. A follower that answers a
-//! probe binds itself. For one election timeout after the leader's message it neither campaigns nor votes, even if it learns that
-//! the leader has gone. A restarted node does not know its last contact, so it waits equally long. Each response states how long
-//! its sender is bound. A node with the lease switched off does not bind itself, so nodes may have different settings. When a
-//! majority has answered a probe, no other leader can be elected for three quarters of their shortest election timeout, counted
-//! from when the probe was *sent*.
+//! The lease is off by default, because it assumes that no clock runs a third faster than another. A follower that acknowledges a
+//! read round is *bound*. It neither campaigns nor votes for one election timeout after the leader's message, even if it learns
+//! that the leader has died. A restarted node does not know its last contact, so it waits equally long. Each response states how
+//! long its sender is bound, which is zero with the lease off, so settings may differ between nodes. Once a majority has
+//! acknowledged a round, the lease lasts for three quarters of their shortest election timeout, counted from when the round was
+//! *sent*.
 //!
-//! Two dangers. A process may be paused between reading the clock and reading its sockets. So a read is answered only
-//! by a clock reading from after its arrival, and a follower counts from a clock reading after the leader's message.
-//! And a node that was asked to take over may campaign at once, because followers release it from the lease: from then
-//! on the old leader has no lease.
+//! There are two hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore
+//! checks the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
+//! leader's message. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up when it
+//! sends `TimeoutNow`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,147 +23,148 @@ use crate::core::{Replica, State};
 /// The lease of one epoch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lease {
-    /// Probes in flight, oldest first, and when each was first sent.
-    probes: VecDeque<(u64, Nanos)>,
-    until: Nanos,
-    /// A node was asked to take over.
-    over: bool,
+    /// The read rounds in flight, oldest first, each with the time at which it was first sent.
+    read_rounds: VecDeque<(u64, Nanos)>,
+    expires_at: Nanos,
+    /// Set for the rest of the epoch once `TimeoutNow` has been sent.
+    revoked: bool,
 }
 
 /// The time of this node's last contact with a leader, for the lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
-    at: Nanos,
-    /// The contact was in the round that started at `at`. The next round's clock reading will replace `at`.
-    fresh: bool,
+    time: Nanos,
+    /// `time` was read at the start of the turn and may predate the contact. The next later clock reading replaces it.
+    needs_timestamp: bool,
 }
 
 impl LeaseContact {
     pub fn new(now: Nanos) -> LeaseContact {
-        LeaseContact { at: now, fresh: true }
+        LeaseContact { time: now, needs_timestamp: true }
     }
 
     /// A restarted node does not know its last contact with a leader, so it assumes contact just now.
     pub fn at_start(now: Nanos) -> LeaseContact {
         match planted::is(Bug::LeaseForgottenByRestart) {
             false => LeaseContact::new(now),
-            true => LeaseContact { at: Nanos(0), fresh: false },
+            true => LeaseContact { time: Nanos(0), needs_timestamp: false },
         }
     }
 }
 
 impl Replica {
-    /// Whether this node's answers bind it. A single voter needs no lease.
-    fn is_bindable(&self) -> bool {
+    /// Whether this node grants leases. A sole voter needs none.
+    fn is_lease_enabled(&self) -> bool {
         self.options.timing.lease && self.config().majority() > 1
     }
 
-    /// For how long an answer to a leader binds this node, in milliseconds.
-    pub(super) fn binds(&self) -> u32 {
-        if self.is_bindable() { self.options.timing.patience.as_millis() as u32 } else { 0 }
+    /// How long a response to the leader binds this node, in milliseconds.
+    pub(super) fn lease_ms(&self) -> u32 {
+        if self.is_lease_enabled() { self.options.timing.election_timeout.as_millis() as u32 } else { 0 }
     }
 
-    /// Starts a new round. A message of an earlier round has certainly arrived before `now`.
-    pub(super) fn settle_lease_contact(&mut self, now: Nanos) {
-        if self.options.timing.lease && self.lease_contact.fresh && now > self.lease_contact.at {
-            self.lease_contact = LeaseContact { at: now, fresh: false };
+    /// Finalises the time of the last leader contact. A message handled in an earlier turn certainly arrived before `now`.
+    pub(super) fn timestamp_lease_contact(&mut self, now: Nanos) {
+        if self.options.timing.lease && self.lease_contact.needs_timestamp && now > self.lease_contact.time {
+            self.lease_contact = LeaseContact { time: now, needs_timestamp: false };
         }
     }
 
-    pub(super) fn note_lease_contact(&mut self, now: Nanos) {
+    pub(super) fn record_lease_contact(&mut self, now: Nanos) {
         if self.options.timing.lease {
             self.lease_contact = LeaseContact::new(now);
         }
     }
 
-    /// Until when this node must neither campaign nor vote, except for a candidate that its leader has asked to take
-    /// over.
-    pub(super) fn bound_until(&self, now: Nanos) -> Option<Nanos> {
-        if !self.is_bindable() {
+    /// The time until which this node must neither campaign nor vote, except in a leadership transfer. `None` if it is not bound.
+    pub(super) fn lease_bound_until(&self, now: Nanos) -> Option<Nanos> {
+        if !self.is_lease_enabled() {
             return None;
         }
-        if self.following.gone().is_some() && planted::is(Bug::LeaseIgnoresHint) {
+        if self.follower.dead_leader().is_some() && planted::is(Bug::LeaseIgnoresHint) {
             return None;
         }
-        let until = self.lease_contact.at.plus(self.options.timing.patience);
-        (self.lease_contact.fresh || now < until).then_some(until)
+        let expires_at = self.lease_contact.time.plus(self.options.timing.election_timeout);
+        (self.lease_contact.needs_timestamp || now < expires_at).then_some(expires_at)
     }
 
-    /// Whether the lease allows this node to answer reads that arrived before `now` was read.
+    /// Whether the lease is valid at `now`. This covers only reads that arrived before `now` was taken.
     pub fn has_lease(&self, now: Nanos) -> bool {
         let State::Leader(state) = &self.state else { return false };
-        self.options.timing.lease && !state.lease.over && now < state.lease.until
+        self.options.timing.lease && !state.lease.revoked && now < state.lease.expires_at
     }
 
-    /// Notes that a probe is sent. It may be sent repeatedly; the first time counts.
-    pub(super) fn note_probe(&mut self, now: Nanos) {
+    /// Records the time at which the current read round was first sent.
+    pub(super) fn record_read_round_sent(&mut self, now: Nanos) {
         if let State::Leader(state) = &mut self.state
             && self.options.timing.lease
-            && state.lease.probes.back().is_none_or(|&(probe, _)| probe < state.probe)
+            && state.lease.read_rounds.back().is_none_or(|&(read_round, _)| read_round < state.read_round)
         {
-            state.lease.probes.push_back((state.probe, now));
+            state.lease.read_rounds.push_back((state.read_round, now));
         }
     }
 
-    /// Extends the lease, starting from when the newest probe was sent that a majority has answered.
+    /// Extends the lease from the send time of the newest read round that a majority has acknowledged.
     pub(super) fn renew_lease(&mut self, now: Nanos) {
         if !self.options.timing.lease {
             return;
         }
-        let shortest = Cell::new(self.options.timing.patience.as_millis() as u32);
-        let newest = self.answered(self.member_id(), |peer| match peer.binds {
+        let min_lease_ms = Cell::new(self.options.timing.election_timeout.as_millis() as u32);
+        let acked_round = self.quorum_read_round(self.member_id(), |peer| match peer.lease_ms {
             0 => 0,
-            binds => {
-                shortest.set(shortest.get().min(binds));
-                peer.probe_acked
+            lease_ms => {
+                min_lease_ms.set(min_lease_ms.get().min(lease_ms));
+                peer.read_round_acked
             }
         });
         let State::Leader(state) = &mut self.state else { return };
-        while let Some(&(probe, at)) = state.lease.probes.front().filter(|(probe, _)| *probe <= newest) {
-            let length = Nanos::from_millis(u64::from(shortest.get()) * 3 / 4);
-            state.lease.until = state.lease.until.max(at.plus(length));
-            if probe == state.probe {
-                break; // It may be sent again; its first time still counts.
+        while let Some(&(read_round, sent_at)) =
+            state.lease.read_rounds.front().filter(|(read_round, _)| *read_round <= acked_round)
+        {
+            let duration = Nanos::from_millis(u64::from(min_lease_ms.get()) * 3 / 4);
+            state.lease.expires_at = state.lease.expires_at.max(sent_at.plus(duration));
+            if read_round == state.read_round {
+                break; // Keep the current round, so that resending it cannot record a later time.
             }
-            state.lease.probes.pop_front();
+            state.lease.read_rounds.pop_front();
         }
-        if state.lease.until <= now {
-            state.lease.until = Nanos(0); // The lease has expired: reads that wait for it need a probe instead.
+        if state.lease.expires_at <= now {
+            state.lease.expires_at = Nanos(0); // The lease has expired, so pending reads need a read round instead.
         }
     }
 
-    /// Requests another round if the last contact with the leader still needs its timestamp.
+    /// Schedules an immediate turn if the last leader contact still needs its timestamp.
     pub(super) fn lease_contact_deadline(&self) -> Nanos {
-        let settle = self.options.timing.lease && self.lease_contact.fresh;
-        if settle { self.lease_contact.at.plus(Nanos(1)) } else { Nanos::MAX }
+        let needs_timestamp = self.options.timing.lease && self.lease_contact.needs_timestamp;
+        if needs_timestamp { self.lease_contact.time.plus(Nanos(1)) } else { Nanos::MAX }
     }
 
-    /// When reads of this round may be answered: in the next round, which has a later clock reading.
+    /// Schedules an immediate turn for pending lease reads, which need a clock reading taken after their arrival.
     pub(super) fn lease_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         match state.reads.back() {
-            Some(read) if self.has_lease(read.since()) => read.since().plus(Nanos(1)),
+            Some(read) if self.has_lease(read.received_at()) => read.received_at().plus(Nanos(1)),
             _ => Nanos::MAX,
         }
     }
 
-    /// Ends the lease: the voters have changed, or (`for_good`) a node is asked to take over.
-    pub(super) fn end_lease(&mut self, for_good: bool) {
+    /// Ends the lease after a membership change, or `permanently` for a leadership transfer.
+    pub(super) fn end_lease(&mut self, permanently: bool) {
         if let State::Leader(state) = &mut self.state {
-            if for_good && planted::is(Bug::LeaseOutlivesTransfer) {
+            if permanently && planted::is(Bug::LeaseOutlivesTransfer) {
                 return;
             }
-            let over = state.lease.over || for_good;
-            state.lease = Lease { over, ..Lease::default() };
-            state.renumber_probe(); // Voters that no longer count may still answer the probe that was sent.
+            let revoked = state.lease.revoked || permanently;
+            state.lease = Lease { revoked, ..Lease::default() };
+            state.next_read_round(); // Former voters may still acknowledge the round that was already sent.
         }
     }
 
-    pub(super) fn bound_by(&mut self, from: NodeId, epoch: Epoch, binds: u32) {
+    pub(super) fn set_peer_lease(&mut self, from: NodeId, epoch: Epoch, lease_ms: u32) {
         if epoch == self.promised()
             && let Some(peer) = self.peer_mut(from)
         {
-            peer.binds = binds;
+            peer.lease_ms = lease_ms;
         }
     }
 }

@@ -3,26 +3,27 @@
 //!
 //! Start with [`Replica`]. The commented traces in the folder `stories` show it at work. In each turn, its caller:
 //!
-//! 1. passes in messages ([`Replica::on_message`]), completed writes ([`Replica::on_durable`], [`Replica::on_marked`]),
+//! 1. passes in messages ([`Replica::on_message`]), completed writes ([`Replica::on_durable`], [`Replica::on_hard_state_saved`]),
 //!    changes of connections ([`Replica::on_link_up`]) and requests ([`Replica::propose`], [`Replica::read`]);
 //! 2. calls [`Replica::on_tick`] if [`Replica::deadline`] has passed;
 //! 3. calls [`Replica::flush`], and carries out the [`Effect`]s from [`Replica::poll_effects`] in order.
 //!
-//! Safety rests on two durable numbers. The *promised* epoch is on disk before a node responds to a request for its vote. The
-//! *history* is the epoch of the last batch in the log. Elections compare the history first, and then the last index.
+//! Safety rests on two durable numbers. The *promised epoch* is on disk before a node responds to a vote request. The *last
+//! epoch* is the epoch of the last batch in the log. Elections compare the last epoch first, and then the last index.
 //!
 //! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The state that they share is in `parts`.
 
+mod accessors;
 mod admission;
-mod bytes;
+mod capacity;
 mod claims;
+mod codec;
 mod core;
-mod counts;
+mod deadlock;
 mod durable;
 mod election;
 mod follower;
 mod hello;
-mod impasse;
 mod incarnations;
 mod install;
 mod invariants;
@@ -30,7 +31,7 @@ mod keys;
 mod leader;
 mod lease;
 pub mod log;
-mod lost;
+mod lost_slots;
 mod member;
 mod msg;
 mod options;
@@ -39,23 +40,22 @@ mod peer;
 mod plan;
 mod reads;
 mod report;
-mod room;
 mod snapshots;
+mod stats;
 #[cfg(test)]
 mod tests;
-mod view;
 
 pub use claims::KeyReport;
-pub use counts::Counts;
-pub use hello::{HELLO_MAX, Hello, Signed};
-pub use incarnations::Standing;
-pub use install::{DIFFERENCE, PART};
-pub use leader::Refusal;
+pub use hello::{HELLO_MAX, Hello, KeySignature};
+pub use incarnations::PeerState;
+pub use install::{DELTA_LENGTH, PART_BYTES};
+pub use leader::ProposeError;
 pub use member::CONFIG_KIND;
-pub use msg::{Append, FRAME_MAX, LastEntry, LogPoint, Msg, Vote};
-pub use options::{Found, Options, Timing};
+pub use msg::{Append, FRAME_MAX, LastEntry, LogPosition, Msg, Vote};
+pub use options::{Options, RecoveredState, Timing};
 pub use peer::ConfigVersion;
-pub use plan::Progress;
+pub use plan::PlanProgress;
 pub use report::{LogReport, SlotReport};
+pub use stats::ReplicaStats;
 
 pub use self::core::{Effect, Replica};

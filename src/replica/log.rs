@@ -1,11 +1,11 @@
-//! The log as the agreement code sees it: what is known of every index, and the recent batches themselves.
+//! The replica's in-memory log, with metadata for every index and a cache of recent batches.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Chain, Epoch, Index, Membership, Nanos, PAGE};
-use quorate_journal::parcel::Base;
-use quorate_journal::{Batch, BatchHead, SlotState};
+use quorate_journal::message::Base;
+use quorate_journal::{Batch, BatchHeader, SlotState};
 
 use crate::LastEntry;
 use crate::report::SlotReport;
@@ -13,51 +13,51 @@ use crate::report::SlotReport;
 /// An index above the base.
 #[derive(Clone, Debug)]
 struct Slot {
-    /// `None`: the disk has a batch here of which not even the head can be read.
-    head: Option<BatchHead>,
+    /// `None` if a batch was written here but not even its header is readable.
+    header: Option<BatchHeader>,
     /// The batch, while it is cached in memory.
     batch: Option<Batch>,
     /// The memory that all batches up to and including this one take, in bytes. The count starts at an arbitrary value.
-    end: u64,
+    end_offset: u64,
 }
 
 #[derive(Clone, Debug)]
 pub struct Log {
     base: Base,
     slots: VecDeque<Slot>,
-    /// Slots whose content this disk has lost. In elections they count as held; they are never reported absent.
+    /// Slots whose content this disk has lost. Elections treat them as present, and they are never reported as absent.
     unknown: BTreeSet<Index>,
-    /// Those of them that power loss may have torn before this disk ever had the batch completely.
+    /// The unknown slots that may be incomplete writes, torn by a power loss.
     torn: BTreeSet<Index>,
     /// Slots whose content is known again, and is being written to the disk.
-    mending: BTreeSet<Index>,
+    repairing: BTreeSet<Index>,
     /// Configurations with the index of their entry; the first is the one in force at the base. Never empty.
     configs: Vec<(Index, Membership)>,
-    /// `Slot::end` of the base.
-    start: u64,
-    /// `cached`: bytes of the batches in memory. `evicted`: up to this index no batch is in memory.
-    cached: usize,
-    evicted: Index,
+    /// `Slot::end_offset` of the base.
+    start_offset: u64,
+    /// The memory size of the cached batches.
+    cached_bytes: usize,
+    /// No batch up to this index is cached.
+    evicted_index: Index,
 }
 
-/// The memory that a batch takes: whole pages. When only its bytes were counted, small batches took ten times their
-/// budget.
-fn memory(batch: &Batch) -> usize {
+/// The memory size of a batch, in whole pages. Counting only the used bytes let small batches take ten times their budget.
+fn memory_size(batch: &Batch) -> usize {
     batch.block().padded().len()
 }
 
 impl Log {
-    pub fn new(base: Base, config_at: Index, config: Membership) -> Log {
+    pub fn new(base: Base, config_index: Index, config: Membership) -> Log {
         Log {
             base,
             slots: VecDeque::new(),
             unknown: BTreeSet::new(),
             torn: BTreeSet::new(),
-            mending: BTreeSet::new(),
-            configs: vec![(config_at, config)],
-            start: 0,
-            cached: 0,
-            evicted: base.index,
+            repairing: BTreeSet::new(),
+            configs: vec![(config_index, config)],
+            start_offset: 0,
+            cached_bytes: 0,
+            evicted_index: base.index,
         }
     }
 
@@ -65,7 +65,7 @@ impl Log {
         self.base
     }
 
-    pub fn last(&self) -> Index {
+    pub fn last_index(&self) -> Index {
         Index(self.base.index.0 + self.slots.len() as u64)
     }
 
@@ -77,31 +77,33 @@ impl Log {
         self.slots.get_mut(index.0.checked_sub(self.base.index.0 + 1)? as usize)
     }
 
-    fn end(&self, index: Index) -> u64 {
-        self.slot(index.min(self.last())).map_or(self.start, |slot| slot.end)
+    fn end_offset(&self, index: Index) -> u64 {
+        self.slot(index.min(self.last_index())).map_or(self.start_offset, |slot| slot.end_offset)
     }
 
-    /// The memory that the batches above `after` and up to `upto` take, whether or not they are cached.
-    pub fn bytes(&self, after: Index, upto: Index) -> usize {
-        self.end(upto).saturating_sub(self.end(after)) as usize
+    /// The memory that the batches above `after` and up to `up_to` take, whether or not they are cached.
+    pub fn bytes_between(&self, after: Index, up_to: Index) -> usize {
+        self.end_offset(up_to).saturating_sub(self.end_offset(after)) as usize
     }
 
-    /// How many of the last batches, at most `most`, fit into `bytes`.
-    pub fn last_within(&self, most: u64, bytes: u64) -> u64 {
-        let fits = |count: u64| self.bytes(Index(self.last().0 - count), self.last()) as u64 <= bytes;
-        let (mut few, mut many) = (0, most.min(self.slots.len() as u64));
-        if fits(many) {
-            return many;
+    /// How many of the last batches, at most `max_count`, fit into `bytes`.
+    pub fn tail_len_within(&self, max_count: u64, bytes: u64) -> u64 {
+        let fits = |count: u64| {
+            self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64 <= bytes
+        };
+        let (mut low, mut high) = (0, max_count.min(self.slots.len() as u64));
+        if fits(high) {
+            return high;
         }
-        while few + 1 < many {
-            let middle = few.midpoint(many);
-            *if fits(middle) { &mut few } else { &mut many } = middle;
+        while low + 1 < high {
+            let middle = low.midpoint(high);
+            *if fits(middle) { &mut low } else { &mut high } = middle;
         }
-        few
+        low
     }
 
-    pub fn head(&self, index: Index) -> Option<&BatchHead> {
-        self.slot(index)?.head.as_ref()
+    pub fn header(&self, index: Index) -> Option<&BatchHeader> {
+        self.slot(index)?.header.as_ref()
     }
 
     /// The epoch of the batch at `index`, if it is known.
@@ -109,14 +111,14 @@ impl Log {
         if index == self.base.index {
             return Some(self.base.epoch);
         }
-        self.head(index).map(|head| head.epoch)
+        self.header(index).map(|header| header.epoch)
     }
 
     pub fn chain(&self, index: Index) -> Option<Chain> {
         if index == self.base.index {
             return Some(self.base.chain);
         }
-        self.head(index).map(|head| head.chain)
+        self.header(index).map(|header| header.chain)
     }
 
     /// The batch, if it is cached.
@@ -126,64 +128,66 @@ impl Log {
 
     /// Disk space of the batches above `index`: bodies and frames.
     pub fn bytes_above(&self, index: Index) -> u64 {
-        let above = self.last().0.saturating_sub(index.0) as usize;
-        let length = |slot: &Slot| slot.head.map_or(0, |head| head.length as usize).next_multiple_of(PAGE);
-        self.slots.iter().rev().take(above).map(|slot| (length(slot) + PAGE) as u64).sum()
+        let count = self.last_index().0.saturating_sub(index.0) as usize;
+        let length =
+            |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
+        self.slots.iter().rev().take(count).map(|slot| (length(slot) + PAGE) as u64).sum()
     }
 
     /// Cluster time of the last batch.
     pub fn ticks(&self) -> Nanos {
-        self.slots.iter().rev().find_map(|slot| slot.head).map_or(self.base.ticks, |head| head.ticks)
+        self.slots.iter().rev().find_map(|slot| slot.header).map_or(self.base.ticks, |header| header.ticks)
     }
 
     /// Appends a batch. The caller has checked that it continues the chain.
     pub fn push(&mut self, batch: Batch) {
-        assert_eq!(batch.index(), self.last().next(), "the log has no gaps");
-        if let Some(chain) = self.chain(self.last()) {
-            assert_eq!(batch.head().prev, chain, "the log is one chain");
+        assert_eq!(batch.index(), self.last_index().next(), "the log has no gaps");
+        if let Some(chain) = self.chain(self.last_index()) {
+            assert_eq!(batch.header().prev, chain, "the log is one chain");
         }
-        self.note_config(&batch);
-        let bytes = memory(&batch);
-        self.cached += bytes;
-        let end = self.end(self.last()) + bytes as u64;
-        self.slots.push_back(Slot { head: Some(*batch.head()), batch: Some(batch), end });
+        self.record_config(&batch);
+        let bytes = memory_size(&batch);
+        self.cached_bytes += bytes;
+        let end_offset = self.end_offset(self.last_index()) + bytes as u64;
+        self.slots.push_back(Slot { header: Some(*batch.header()), batch: Some(batch), end_offset });
     }
 
     /// Adds the next slot as recovery found it.
-    pub fn restore(&mut self, head: Option<BatchHead>, state: SlotState) {
-        let bytes = head.map_or(0, |head| u64::from(head.length).next_multiple_of(PAGE as u64));
-        let end = self.end(self.last()) + bytes;
-        self.slots.push_back(Slot { head, batch: None, end });
+    pub fn restore(&mut self, header: Option<BatchHeader>, state: SlotState) {
+        let bytes = header.map_or(0, |header| u64::from(header.length).next_multiple_of(PAGE as u64));
+        let end_offset = self.end_offset(self.last_index()) + bytes;
+        self.slots.push_back(Slot { header, batch: None, end_offset });
         if let SlotState::Unknown { torn } = state {
-            self.unknown.insert(self.last());
-            self.torn.extend(torn.then_some(self.last()));
+            self.unknown.insert(self.last_index());
+            self.torn.extend(torn.then_some(self.last_index()));
         }
-        self.evicted = self.last();
+        self.evicted_index = self.last_index();
     }
 
-    /// If the batch holds a configuration, notes it.
-    pub fn note_config(&mut self, batch: &Batch) {
-        // The superblock, or the offer of a snapshot, may contain a later configuration. Then that one is committed, and
-        // this one outdated.
-        if batch.has(quorate_journal::flag::CONFIG) && self.config_at() < batch.index() {
-            let config = crate::member::config_of(batch);
+    /// Records the configuration in `batch`, if it has one.
+    pub fn record_config(&mut self, batch: &Batch) {
+        // The superblock or a snapshot offer may already have supplied a later, committed configuration, which supersedes this
+        // one.
+        if batch.has_flag(quorate_journal::flag::CONFIG) && self.config_index() < batch.index() {
+            let config = crate::member::decode_config(batch);
             self.configs.push((batch.index(), config));
         }
     }
 
     /// Drops all batches above `after`.
-    pub fn cut(&mut self, after: Index) {
+    pub fn truncate(&mut self, after: Index) {
         assert!(after >= self.base.index, "a cut must not go below the base");
-        while self.last() > after {
+        while self.last_index() > after {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
-            self.cached -= slot.batch.as_ref().map_or(0, memory);
+            self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
         }
         self.unknown.split_off(&after.next());
         self.torn.split_off(&after.next());
-        self.mending.split_off(&after.next());
-        self.configs.retain(|&(at, _)| at <= after || planted::is(Bug::KeepTruncatedConfig));
+        self.repairing.split_off(&after.next());
+        self.configs
+            .retain(|&(config_index, _)| config_index <= after || planted::is(Bug::KeepTruncatedConfig));
         assert!(!self.configs.is_empty(), "the base's configuration is never cut");
-        self.evicted = self.evicted.min(after);
+        self.evicted_index = self.evicted_index.min(after);
     }
 
     /// Makes a newer snapshot the base of the log, and drops the batches that it covers.
@@ -194,31 +198,32 @@ impl Log {
         while self.base.index < base.index {
             let Some(slot) = self.slots.pop_front() else { break };
             self.base.index = self.base.index.next();
-            self.start = slot.end;
-            self.cached -= slot.batch.as_ref().map_or(0, memory);
+            self.start_offset = slot.end_offset;
+            self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
         }
         self.base = base;
         self.unknown = self.unknown.split_off(&base.index.next());
         self.torn = self.torn.split_off(&base.index.next());
-        self.mending = self.mending.split_off(&base.index.next());
-        let in_force = self.configs.iter().rposition(|&(at, _)| at <= base.index).unwrap_or(0);
-        self.configs.drain(..in_force);
-        self.evicted = self.evicted.max(base.index);
+        self.repairing = self.repairing.split_off(&base.index.next());
+        let base_config =
+            self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
+        self.configs.drain(..base_config);
+        self.evicted_index = self.evicted_index.max(base.index);
     }
 
-    /// The newest configuration in the log: it is in force as soon as it is appended.
+    /// The newest configuration in the log. A configuration takes effect as soon as it is appended.
     pub fn config(&self) -> &Membership {
         &self.configs.last().expect("never empty").1
     }
 
-    pub fn config_at(&self) -> Index {
+    pub fn config_index(&self) -> Index {
         self.configs.last().expect("never empty").0
     }
 
     /// The configuration in force at an index, and the index of its entry.
-    pub fn config_of(&self, index: Index) -> &(Index, Membership) {
-        let at = self.configs.iter().rposition(|&(at, _)| at <= index).unwrap_or(0);
-        &self.configs[at]
+    pub fn config_for(&self, index: Index) -> &(Index, Membership) {
+        let position = self.configs.iter().rposition(|&(position, _)| position <= index).unwrap_or(0);
+        &self.configs[position]
     }
 
     pub fn configs(&self) -> &[(Index, Membership)] {
@@ -229,173 +234,172 @@ impl Log {
         self.unknown.first().copied()
     }
 
-    /// The first slot whose batch this disk should have, but does not have intact.
+    /// The first slot that is unknown or still being repaired.
     pub fn first_missing(&self) -> Option<Index> {
-        self.first_unknown().into_iter().chain(self.mending.first().copied()).min()
+        self.first_unknown().into_iter().chain(self.repairing.first().copied()).min()
     }
 
     pub fn all_missing(&self) -> impl Iterator<Item = Index> {
-        self.unknown.iter().chain(&self.mending).copied()
+        self.unknown.iter().chain(&self.repairing).copied()
     }
 
-    /// The disk has the batch again.
-    pub fn mended(&mut self, index: Index) {
-        self.mending.remove(&index);
+    /// Marks the repair of a slot as durable.
+    pub fn finish_repair(&mut self, index: Index) {
+        self.repairing.remove(&index);
     }
 
     pub fn unknown_count(&self) -> u64 {
         self.unknown.len() as u64
     }
 
-    /// Marks a slot as unknown because its content is damaged. Its head stays known.
-    pub fn lose(&mut self, index: Index) {
+    /// Marks a slot as unknown because its body is damaged. The header is kept.
+    pub fn mark_unknown(&mut self, index: Index) {
         self.unknown.insert(index);
         self.torn.remove(&index);
     }
 
-    /// Whether power loss may have torn the first unknown slot: it is above everything that this disk is known to have
-    /// held.
+    /// Whether the first unknown slot may be a torn write, because it is above the disk's durable watermark.
     pub fn is_first_torn(&self) -> bool {
         self.first_unknown().is_some_and(|index| self.torn.contains(&index))
     }
 
     /// Reports on this log's copy of a batch that another node has lost.
-    pub fn copied(&self, index: Index) -> SlotReport {
+    pub fn slot_report(&self, index: Index) -> SlotReport {
         match index {
-            _ if index > self.last() => SlotReport::Absent,
+            _ if index > self.last_index() => SlotReport::Absent,
             _ if self.torn.contains(&index) => SlotReport::Torn,
             _ if self.unknown.contains(&index) => SlotReport::Damaged,
-            _ => SlotReport::Held,
+            _ => SlotReport::Present,
         }
     }
 
     /// Whether the slot's content is known again, but not yet on the disk.
-    pub fn is_mending(&self, index: Index) -> bool {
-        self.mending.contains(&index)
+    pub fn is_repairing(&self, index: Index) -> bool {
+        self.repairing.contains(&index)
     }
 
     pub fn is_unknown(&self, index: Index) -> bool {
         self.unknown.contains(&index)
     }
 
-    /// Whether `batch` is certainly the one that was in the slot: according to the slot's head, or to both neighbours.
-    pub fn fits(&self, batch: &Batch) -> bool {
+    /// Whether `batch` provably belongs in its slot, according to the slot's header or to the chain hashes of both neighbours.
+    pub fn matches_slot(&self, batch: &Batch) -> bool {
         let index = batch.index();
         if let Some(chain) = self.chain(index) {
             return chain == batch.chain();
         }
-        let before = self.chain(index.prev()) == Some(batch.head().prev);
-        let after = self.head(index.next()).is_some_and(|head| head.prev == batch.chain());
-        before && after
+        let matches_prev = self.chain(index.prev()) == Some(batch.header().prev);
+        let matches_next = self.header(index.next()).is_some_and(|header| header.prev == batch.chain());
+        matches_prev && matches_next
     }
 
     /// Whether `batch` is certainly the one that was lost in an unknown slot.
-    pub fn mends(&self, batch: &Batch) -> bool {
-        self.is_unknown(batch.index()) && self.fits(batch)
+    pub fn can_repair_with(&self, batch: &Batch) -> bool {
+        self.is_unknown(batch.index()) && self.matches_slot(batch)
     }
 
-    /// Whether `batch` cannot be the one that was in the unknown slot. The batch comes from the leader, and both logs
-    /// are equal before it.
-    pub fn contradicts(&self, batch: &Batch) -> bool {
+    /// Whether `batch` provably differs from the batch that was lost in its slot.
+    pub fn conflicts_with(&self, batch: &Batch) -> bool {
         let index = batch.index();
         self.chain(index).is_some_and(|chain| chain != batch.chain())
-            || self.chain(index.prev()).is_some_and(|chain| chain != batch.head().prev)
-            || self.head(index.next()).is_some_and(|next| next.prev != batch.chain())
+            || self.chain(index.prev()).is_some_and(|chain| chain != batch.header().prev)
+            || self.header(index.next()).is_some_and(|next| next.prev != batch.chain())
     }
 
     /// Whether this log, as far as it can be read, continues from `base`.
-    pub fn continues(&self, base: &Base) -> bool {
+    pub fn continues_from(&self, base: &Base) -> bool {
         match self.chain(base.index) {
             Some(chain) => chain == base.chain,
-            None => match self.head(base.index.next()) {
+            None => match self.header(base.index.next()) {
                 Some(next) => next.prev == base.chain,
-                // Unreadable, so nothing contradicts it: the batches after it are not given up.
-                None => base.index <= self.last(),
+                // Both headers are unreadable, so nothing contradicts `base`. Keep the later batches.
+                None => base.index <= self.last_index(),
             },
         }
     }
 
-    /// The slot's content is being written to the disk.
-    pub fn mend(&mut self, index: Index) {
-        self.mending.insert(index);
+    /// Marks a slot as being rewritten on disk.
+    pub fn begin_repair(&mut self, index: Index) {
+        self.repairing.insert(index);
     }
 
-    /// An unknown slot has its content again. It counts as durable when it is on the disk: see `mended`.
-    pub fn resolve(&mut self, batch: &Batch) {
+    /// Fills an unknown slot with its recovered batch. The slot counts as durable only after `finish_repair`.
+    pub fn resolve_unknown(&mut self, batch: &Batch) {
         let index = batch.index();
         assert!(self.unknown.remove(&index), "only an unknown slot is resolved");
         self.torn.remove(&index);
-        self.mend(index);
+        self.begin_repair(index);
         let slot = self.slot_mut(index).expect("an unknown slot is in the log");
-        slot.head = Some(*batch.head());
-        if batch.has(quorate_journal::flag::CONFIG) && self.lacks_config(index) {
-            self.configs.push((index, crate::member::config_of(batch)));
-            self.configs.sort_by_key(|&(at, _)| at);
+        slot.header = Some(*batch.header());
+        if batch.has_flag(quorate_journal::flag::CONFIG) && self.lacks_config(index) {
+            self.configs.push((index, crate::member::decode_config(batch)));
+            self.configs.sort_by_key(|&(config_index, _)| config_index);
         }
     }
 
-    /// Whether a configuration at this index would be news. If the superblock named a later one, that one is committed, and with
-    /// it all earlier ones, which are no longer needed.
+    /// Whether a configuration at `index` would be missing from `configs`. Configurations before the first known one are
+    /// superseded and not needed.
     fn lacks_config(&self, index: Index) -> bool {
-        index > self.configs[0].0 && !self.configs.iter().any(|&(at, _)| at == index)
+        index > self.configs[0].0 && !self.configs.iter().any(|&(config_index, _)| config_index == index)
     }
 
-    /// Takes the committed configuration that a peer has named with a snapshot. It replaces all earlier ones.
+    /// Adopts the committed configuration from a snapshot offer, replacing all earlier configurations.
     pub fn adopt_config(&mut self, index: Index, config: Membership) {
         if self.lacks_config(index) {
-            self.configs.retain(|&(at, _)| at > index);
+            self.configs.retain(|&(config_index, _)| config_index > index);
             self.configs.insert(0, (index, config));
         }
     }
 
     /// Whether a lost batch up to this index may have changed the members. A snapshot does not hold the configuration.
-    pub fn may_hide_config(&self, upto: Index) -> bool {
-        let may_be =
-            |index| self.head(index).is_none_or(|head| head.flags & quorate_journal::flag::CONFIG != 0);
-        self.unknown.range(..=upto).any(|&index| may_be(index) && self.lacks_config(index))
+    pub fn may_hide_config(&self, up_to: Index) -> bool {
+        let may_be_config =
+            |index| self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0);
+        self.unknown.range(..=up_to).any(|&index| may_be_config(index) && self.lacks_config(index))
     }
 
-    /// The last entry that this node claims in elections. An unknown slot counts as held.
+    /// The last entry that this node claims in elections, including unknown slots. If its epoch is lost, `promised` is a safe
+    /// upper bound.
     pub fn last_entry(&self, promised: Epoch) -> LastEntry {
         // Epochs only grow along a log, so the last batch has the newest epoch even if earlier batches are lost.
-        LastEntry { history: self.epoch(self.last()).unwrap_or(promised), last: self.last() }
+        LastEntry { epoch: self.epoch(self.last_index()).unwrap_or(promised), index: self.last_index() }
     }
 
     /// The highest index at or below `from` whose epoch is at most `epoch`.
-    pub fn last_at_most(&self, from: Index, epoch: Epoch) -> Index {
-        let mut index = from.min(self.last());
-        while index > self.base.index && self.epoch(index).is_none_or(|here| here > epoch) {
+    pub fn find_conflict_by_epoch(&self, from: Index, epoch: Epoch) -> Index {
+        let mut index = from.min(self.last_index());
+        while index > self.base.index && self.epoch(index).is_none_or(|slot_epoch| slot_epoch > epoch) {
             index = index.prev();
         }
         index
     }
 
     /// Caches a batch that was read from the disk.
-    pub fn remember(&mut self, batch: &Batch) {
+    pub fn cache_batch(&mut self, batch: &Batch) {
         let index = batch.index();
         if self.chain(index) != Some(batch.chain()) || index == self.base.index {
             return; // The log has changed since the request.
         }
-        let bytes = memory(batch);
+        let bytes = memory_size(batch);
         let slot = self.slot_mut(index).expect("its chain was just read");
         if slot.batch.is_none() {
             slot.batch = Some(batch.clone());
-            self.cached += bytes;
-            self.evicted = self.evicted.min(index.prev());
+            self.cached_bytes += bytes;
+            self.evicted_index = self.evicted_index.min(index.prev());
         }
     }
 
-    /// Removes batches up to `upto` from the cache until it has at most `budget` bytes.
-    pub fn evict(&mut self, upto: Index, budget: usize) {
-        while self.cached > budget && self.evicted < upto {
-            self.evicted = self.evicted.next();
-            self.forget(self.evicted);
+    /// Removes batches up to `up_to` from the cache until it has at most `budget` bytes.
+    pub fn evict(&mut self, up_to: Index, budget: usize) {
+        while self.cached_bytes > budget && self.evicted_index < up_to {
+            self.evicted_index = self.evicted_index.next();
+            self.evict_batch(self.evicted_index);
         }
     }
 
-    pub fn forget(&mut self, index: Index) {
+    pub fn evict_batch(&mut self, index: Index) {
         if let Some(batch) = self.slot_mut(index).and_then(|slot| slot.batch.take()) {
-            self.cached -= memory(&batch);
+            self.cached_bytes -= memory_size(&batch);
         }
     }
 }
@@ -403,16 +407,16 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::unknown::chain_of;
+    use crate::tests::unknown_slots::batch_chain;
 
-    /// On a disk of 512 MB, a thousand batches kept for lagging members filled the whole log.
+    /// Regression: on a 512 MB disk, the thousand batches retained for lagging members filled the whole log.
     #[test]
     fn the_retained_log_is_bounded_in_bytes() {
-        let mut log = Log::new(Base::default(), Index(0), Membership::of_voters(3));
-        chain_of(8).into_iter().for_each(|batch| log.push(batch));
-        let within = |most, pages: usize| log.last_within(most, (pages * PAGE) as u64);
+        let mut log = Log::new(Base::default(), Index(0), Membership::with_voters(3));
+        batch_chain(8).into_iter().for_each(|batch| log.push(batch));
+        let tail_len = |max_count, pages: usize| log.tail_len_within(max_count, (pages * PAGE) as u64);
         assert_eq!(
-            [within(100, 8), within(2, 8), within(100, 3), within(4, 3), within(100, 0)],
+            [tail_len(100, 8), tail_len(2, 8), tail_len(100, 3), tail_len(4, 3), tail_len(100, 0)],
             [8, 2, 3, 3, 0]
         );
     }

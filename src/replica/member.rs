@@ -1,28 +1,28 @@
-//! Changes of members: a configuration is the only command of a batch of its own.
+//! The encoding of membership changes. Each configuration is the only command of its batch.
 
 use quorate_base::Membership;
-use quorate_journal::{Batch, Builder};
+use quorate_journal::{Batch, BatchBuilder};
 use quorate_state::{Command, Envelope, RealmId};
 
 /// The kind of a configuration command, in the core realm.
 pub const CONFIG_KIND: u8 = 1;
 
 /// Encodes this configuration as the body of a batch.
-pub fn config_batch(config: &Membership) -> Builder {
+pub fn config_batch(config: &Membership) -> BatchBuilder {
     let mut payload = Vec::new();
     config.encode(&mut payload);
     let mut command = Vec::new();
     let envelope = Envelope { realm: RealmId::Core as u8, kind: CONFIG_KIND, ..Envelope::default() };
     envelope.write(&payload, &mut command);
-    let mut builder = Builder::default();
+    let mut builder = BatchBuilder::default();
     builder.push(&command, 1);
     builder
 }
 
 /// Decodes the configuration in a batch with the configuration flag. A leader wrote it, so an invalid one is a
 /// bug.
-pub fn config_of(batch: &Batch) -> Membership {
-    let command = Command::all(batch.body()).next().expect("a configuration batch holds a command");
+pub fn decode_config(batch: &Batch) -> Membership {
+    let command = Command::decode_all(batch.body()).next().expect("a configuration batch holds a command");
     assert_eq!((command.envelope.realm, command.envelope.kind), (RealmId::Core as u8, CONFIG_KIND));
     Membership::decode(&mut &command.payload[..]).expect("the leader wrote a valid configuration")
 }

@@ -11,7 +11,7 @@ use crate::core::{Replica, State};
 
 /// How batches are sent to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ReplicationMode {
     /// Finding the point up to which the logs agree, with one empty append at a time.
     Probing,
     /// The logs agree: batches are sent without waiting, within the window.
@@ -20,8 +20,8 @@ pub(super) enum Mode {
     Snapshot(Index),
 }
 
-/// Identifies the configurations in use: the index of the one at the commit point, that of the newest in the log, how often a
-/// snapshot has replaced the log, and the index of the newest one that other nodes have shown.
+/// Changes whenever the relevant configurations change. The fields are the index of the committed configuration, the index of the
+/// newest one in the log, the number of snapshot installs, and the index of the newest advertised configuration.
 pub type ConfigVersion = (Index, Index, u64, Index);
 
 #[derive(Clone, Debug)]
@@ -29,42 +29,40 @@ pub(super) struct Peer {
     pub id: NodeId,
     /// The current incarnation of the node; the fields below refer to it.
     pub incarnation: Option<Incarnation>,
-    /// There is a connection.
-    pub link: bool,
-    /// Time of its last answer in this epoch.
+    pub connected: bool,
+    /// The time of the peer's last response in this epoch.
     pub last_contact: Nanos,
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// The next batch to send.
-    pub next: Index,
-    /// According to its answers in this epoch, it has the log up to `received`, and its disk has it up to `matched`. Batches
-    /// between `received` and `next` are in flight.
+    pub next_index: Index,
+    /// The peer has acknowledged the log up to `received` in memory, and up to `match_index` on disk. The batches between
+    /// `received` and `next_index` are in flight.
     pub received: Index,
-    pub matched: Index,
-    /// The highest probe that it should answer at once, and the highest that it has answered.
-    pub probe_sent: u64,
-    pub probe_acked: u64,
-    /// When the oldest unanswered probe was sent, and how long the last answer took.
-    asked_at: Nanos,
-    trip: Nanos,
-    /// How many bytes of state its disk has room for, as last reported.
+    pub match_index: Index,
+    /// The highest read round that was sent with `needs_response`.
+    pub read_round_sent: u64,
+    pub read_round_acked: u64,
+    /// When the oldest unacknowledged read round was sent.
+    round_sent_at: Nanos,
+    rtt: Nanos,
+    /// The largest state that fits on the peer's disk, in bytes, as last reported.
     pub capacity: u64,
-    /// For how many milliseconds its answers bind it.
-    pub binds: u32,
-    /// The last commit point sent to it.
+    /// How long each response binds the peer to the lease, in milliseconds.
+    pub lease_ms: u32,
+    /// The last commit index sent to the peer.
     pub commit_sent: Index,
-    /// Its newest verified snapshot.
+    /// The index of the peer's newest verified snapshot.
     pub snapshot: Index,
-    /// It has lost its state, or a batch that only a snapshot can replace. Each answer without a request for a snapshot
-    /// counts down.
-    pub lacks: u8,
-    /// `sent_at`: when the last append of any kind was sent. `moved_at`: when it last made progress, or had nothing to
-    /// acknowledge.
+    /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each append response decrements it.
+    pub needs_snapshot_countdown: u8,
+    /// When the last append or heartbeat was sent.
     pub sent_at: Nanos,
-    pub moved_at: Nanos,
-    /// Batches for it are being read from the disk.
+    /// When the peer last made progress, or last had nothing to acknowledge.
+    pub progress_at: Nanos,
+    /// Whether batches for this peer are being read from disk.
     pub fetching: bool,
-    /// The batches that were read, from `next` on. In the log's cache they would be the oldest, and evicted first.
-    pub ahead: VecDeque<Batch>,
+    /// Batches read from disk for this peer, from `next_index` on. The log's cache would evict them first, as its oldest entries.
+    pub prefetched: VecDeque<Batch>,
 }
 
 impl Peer {
@@ -72,109 +70,119 @@ impl Peer {
         Peer {
             id,
             incarnation: None,
-            link: false,
+            connected: false,
             last_contact: now,
-            mode: Mode::Probing,
-            next: Index(1),
+            mode: ReplicationMode::Probing,
+            next_index: Index(1),
             received: Index(0),
-            matched: Index(0),
-            probe_sent: 0,
-            probe_acked: 0,
-            asked_at: Nanos(0),
-            trip: Nanos(0),
-            binds: 0,
+            match_index: Index(0),
+            read_round_sent: 0,
+            read_round_acked: 0,
+            round_sent_at: Nanos(0),
+            rtt: Nanos(0),
+            lease_ms: 0,
             capacity: u64::MAX,
             commit_sent: Index(0),
             snapshot: Index(0),
-            lacks: 0,
+            needs_snapshot_countdown: 0,
             sent_at: Nanos(0),
-            moved_at: now,
+            progress_at: now,
             fetching: false,
-            ahead: VecDeque::new(),
+            prefetched: VecDeque::new(),
         }
     }
 
-    /// Starts a new epoch: earlier answers do not count.
-    pub fn begin(&mut self, next: Index, now: Nanos) {
-        let matched = if planted::is(Bug::KeepMatches) { self.matched } else { Index(0) };
-        let Peer { link, incarnation, capacity, trip, .. } = *self;
-        let received = next.prev();
-        *self =
-            Peer { link, incarnation, capacity, trip, next, received, matched, ..Peer::new(self.id, now) };
+    /// Resets the replication progress for a new epoch or incarnation.
+    pub fn reset(&mut self, next_index: Index, now: Nanos) {
+        let match_index = if planted::is(Bug::KeepMatches) { self.match_index } else { Index(0) };
+        let Peer { connected, incarnation, capacity, rtt, .. } = *self;
+        let received = next_index.prev();
+        *self = Peer {
+            connected,
+            incarnation,
+            capacity,
+            rtt,
+            next_index,
+            received,
+            match_index,
+            ..Peer::new(self.id, now)
+        };
     }
 
-    /// Starts over from `next`, to find out what the follower has.
-    pub fn probe_from(&mut self, next: Index) {
-        self.mode = Mode::Probing;
-        self.continue_from(next);
-        self.received = next.prev();
+    /// Returns to probing at `next_index`, to find where the logs match.
+    pub fn probe_from(&mut self, next_index: Index) {
+        self.mode = ReplicationMode::Probing;
+        self.continue_from(next_index);
+        self.received = next_index.prev();
         self.commit_sent = Index(0);
         self.sent_at = Nanos(0); // Send at once.
     }
 
-    pub fn ask(&mut self, now: Nanos, probe: u64) {
-        if self.probe_acked >= self.probe_sent {
-            self.asked_at = now;
+    pub fn on_read_round_sent(&mut self, now: Nanos, read_round: u64) {
+        if self.read_round_acked >= self.read_round_sent {
+            self.round_sent_at = now;
         }
-        self.probe_sent = probe;
+        self.read_round_sent = read_round;
     }
 
-    pub fn answer(&mut self, now: Nanos, probe: u64) {
-        if probe == self.probe_sent && probe > self.probe_acked {
-            self.trip = now.since(self.asked_at);
+    pub fn on_read_round_acked(&mut self, now: Nanos, read_round: u64) {
+        if read_round == self.read_round_sent && read_round > self.read_round_acked {
+            self.rtt = now.since(self.round_sent_at);
         }
-        self.probe_acked = self.probe_acked.max(probe);
+        self.read_round_acked = self.read_round_acked.max(read_round);
     }
 
-    /// How long its answers take, as far as is known.
-    pub fn lag(&self, now: Nanos) -> Nanos {
-        let waits = self.probe_acked < self.probe_sent;
-        if waits { self.trip.max(now.since(self.asked_at)) } else { self.trip }
+    /// The estimated response time, which grows while a response is overdue.
+    pub fn latency(&self, now: Nanos) -> Nanos {
+        let is_waiting = self.read_round_acked < self.read_round_sent;
+        if is_waiting { self.rtt.max(now.since(self.round_sent_at)) } else { self.rtt }
     }
 
     /// Records the offer of a snapshot. The follower has one election timeout to begin the fetch.
-    pub fn fetch(&mut self, index: Index, now: Nanos) {
-        self.mode = Mode::Snapshot(index);
-        self.moved_at = now;
+    pub fn begin_snapshot(&mut self, index: Index, now: Nanos) {
+        self.mode = ReplicationMode::Snapshot(index);
+        self.progress_at = now;
     }
 
-    /// Continues from `next`: the batches before it were sent, or are not needed.
-    pub fn continue_from(&mut self, next: Index) {
-        self.next = next;
-        while self.ahead.front().is_some_and(|batch| batch.index() < next) {
-            self.ahead.pop_front();
+    /// Sets `next_index` and drops the prefetched batches that no longer line up with it.
+    pub fn continue_from(&mut self, next_index: Index) {
+        self.next_index = next_index;
+        while self.prefetched.front().is_some_and(|batch| batch.index() < next_index) {
+            self.prefetched.pop_front();
         }
-        if self.ahead.front().is_some_and(|batch| batch.index() > next) {
-            self.ahead.clear();
-        }
-    }
-
-    /// Takes batches read from the disk, if they start at `next`.
-    pub fn take_ahead(&mut self, batches: &[Batch]) {
-        if batches.first().is_some_and(|batch| batch.index() == self.next) {
-            self.ahead = batches.iter().cloned().collect();
+        if self.prefetched.front().is_some_and(|batch| batch.index() > next_index) {
+            self.prefetched.clear();
         }
     }
 
-    pub fn read_ahead(&self, index: Index) -> Option<&Batch> {
-        self.ahead.get(index.0.checked_sub(self.ahead.front()?.index().0)? as usize)
+    /// Stores batches read from disk, if they start at `next_index`.
+    pub fn set_prefetched(&mut self, batches: &[Batch]) {
+        if batches.first().is_some_and(|batch| batch.index() == self.next_index) {
+            self.prefetched = batches.iter().cloned().collect();
+        }
     }
 
-    /// Whether it can have the whole log soon. A node that first needs a snapshot would only delay writes.
-    pub fn may_lead(&self) -> bool {
-        self.link && self.lacks == 0 && !matches!(self.mode, Mode::Snapshot(_))
+    pub fn prefetched_batch(&self, index: Index) -> Option<&Batch> {
+        self.prefetched.get(index.0.checked_sub(self.prefetched.front()?.index().0)? as usize)
     }
 
-    /// Its log equals this one up to `received`: continues from there.
+    /// Whether the peer is a suitable transferee. A transfer to a node that first needs a snapshot would only delay writes.
+    pub fn can_lead(&self) -> bool {
+        self.connected
+            && self.needs_snapshot_countdown == 0
+            && !matches!(self.mode, ReplicationMode::Snapshot(_))
+    }
+
+    /// Switches to streaming, because the peer's log matches up to `received`.
     pub fn stream_after(&mut self, received: Index) {
-        self.mode = Mode::Streaming;
+        self.mode = ReplicationMode::Streaming;
         self.received = received;
         self.continue_from(received.next());
     }
 
     /// Whether everything that was sent has arrived.
-    pub fn has_all_sent(&self) -> bool {
-        self.received.next() >= self.next
+    pub fn has_received_all(&self) -> bool {
+        self.received.next() >= self.next_index
     }
 }
 
@@ -183,9 +191,9 @@ impl Peer {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peers {
     list: Vec<Peer>,
-    /// The configurations for which `list` was made.
+    /// The configurations from which `list` was built.
     config_version: Option<ConfigVersion>,
-    /// The nodes with a connection, members or not: a later configuration may name them again.
+    /// All connected nodes, including non-members, which a later configuration may add.
     links: Vec<NodeId>,
 }
 
@@ -200,33 +208,38 @@ impl Peers {
         self.list.retain(|peer| ids.contains(&peer.id));
         for &id in ids {
             if !self.list.iter().any(|peer| peer.id == id) {
-                let link = self.links.contains(&id);
-                self.list.push(Peer { link, received: last, next: last.next(), ..Peer::new(id, now) });
+                let connected = self.links.contains(&id);
+                self.list.push(Peer {
+                    connected,
+                    received: last,
+                    next_index: last.next(),
+                    ..Peer::new(id, now)
+                });
             }
         }
         self.list.sort_by_key(|peer| peer.id);
     }
 
-    /// Records the state of a connection. Returns the peer, if the node is one.
+    /// Records whether `id` is connected. Returns its peer, if it is a member.
     fn set_link(&mut self, id: NodeId, is_up: bool) -> Option<&mut Peer> {
         self.links.retain(|&other| other != id);
         self.links.extend(is_up.then_some(id));
         let peer = self.list.iter_mut().find(|peer| peer.id == id)?;
-        peer.link = is_up;
+        peer.connected = is_up;
         Some(peer)
     }
 
     fn on_link_up(&mut self, id: NodeId) {
         let Some(peer) = self.set_link(id, true) else { return };
-        peer.probe_sent = 0;
-        peer.probe_from(if peer.matched.0 == 0 { peer.next } else { peer.matched.next() });
+        peer.read_round_sent = 0;
+        peer.probe_from(if peer.match_index.0 == 0 { peer.next_index } else { peer.match_index.next() });
     }
 
     fn on_link_down(&mut self, id: NodeId) {
         let Some(peer) = self.set_link(id, false) else { return };
         peer.fetching = false;
-        if let Mode::Snapshot(_) = peer.mode {
-            peer.mode = Mode::Probing;
+        if let ReplicationMode::Snapshot(_) = peer.mode {
+            peer.mode = ReplicationMode::Probing;
         }
     }
 }
@@ -246,14 +259,14 @@ impl DerefMut for Peers {
 }
 
 impl Replica {
-    /// All nodes that this node communicates with: the members, and those whose removal is not committed yet, since they must
-    /// learn of it and their answers still count.
+    /// The other members, including those whose removal is not committed yet. Those must learn of the removal, and their
+    /// responses still count.
     pub fn other_members(&self) -> Vec<&Member> {
-        let before = self.log.config_of(self.commit).0;
-        let in_force = self.log.configs().iter().rev().filter(|(at, _)| *at >= before);
+        let first_index = self.log.config_for(self.commit).0;
+        let active_configs = self.log.configs().iter().rev().filter(|(index, _)| *index >= first_index);
         let mut other_members: Vec<&Member> = Vec::new();
-        for member in in_force.flat_map(|(_, config)| config.members()) {
-            if member.id != self.options.me && !other_members.iter().any(|other| other.id == member.id) {
+        for member in active_configs.flat_map(|(_, config)| config.members()) {
+            if member.id != self.options.node_id && !other_members.iter().any(|other| other.id == member.id) {
                 other_members.push(member);
             }
         }
@@ -268,22 +281,23 @@ impl Replica {
 
     /// Updates the list of peers when the configurations in force change.
     pub(super) fn update_peers(&mut self, now: Nanos) {
-        let (decided, newest) = (self.log.config_of(self.commit).0, self.log.config_at());
-        let in_force = Some((decided, newest, self.counts.installs, self.admission.newest_shown_at()));
-        if self.peers.config_version == in_force {
+        let (committed, newest) = (self.log.config_for(self.commit).0, self.log.config_index());
+        let version =
+            Some((committed, newest, self.stats.installs, self.admission.newest_advertised_index()));
+        if self.peers.config_version == version {
             return;
         }
-        self.peers.config_version = in_force;
+        self.peers.config_version = version;
         self.update_claims();
-        self.notice_removal();
+        self.detect_removal();
         let ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
-        // The leader's last message to a removed node tells it that the removal is committed.
-        for place in 0..self.peers.len() {
-            if self.peers[place].link && !ids.contains(&self.peers[place].id) {
-                self.send_append(now, place, Vec::new(), false);
+        // Send a final append, so that a removed node learns that its removal is committed.
+        for peer_index in 0..self.peers.len() {
+            if self.peers[peer_index].connected && !ids.contains(&self.peers[peer_index].id) {
+                self.send_append(now, peer_index, Vec::new(), false);
             }
         }
-        self.peers.set_members(now, &ids, self.log.last());
+        self.peers.set_members(now, &ids, self.log.last_index());
     }
 
     pub(super) fn peer(&self, id: NodeId) -> Option<&Peer> {
@@ -297,28 +311,28 @@ impl Replica {
     /// A connection to this peer was established. Messages sent on an earlier one may be lost.
     pub fn on_link_up(&mut self, now: Nanos, id: NodeId) {
         self.peers.on_link_up(id);
-        self.following.on_link_up(id);
+        self.follower.on_link_up(id);
         self.request_vote(id); // A request may have been lost with the old connection.
-        self.repeat_inquiry(now, id);
+        self.resend_membership_query(now, id);
         self.finish_step(now);
     }
 
-    /// The connection has ended. `refused`: the node's machine answers, but its process has ended.
-    pub fn on_link_down(&mut self, now: Nanos, id: NodeId, refused: bool) {
-        self.settle_lease_contact(now);
+    /// Handles a lost connection. `conn_refused` means that the host is up but the process has exited.
+    pub fn on_link_down(&mut self, now: Nanos, id: NodeId, conn_refused: bool) {
+        self.timestamp_lease_contact(now);
         self.peers.on_link_down(id);
-        if refused {
-            self.on_leader_gone(now, id);
+        if conn_refused {
+            self.on_peer_exited(now, id);
         }
         self.finish_step(now);
     }
 
-    /// The process of node `id` has ended. If that node was the leader, this one starts an election.
-    pub(super) fn on_leader_gone(&mut self, now: Nanos, id: NodeId) {
-        let mine = matches!(self.state, State::Follower { leader } if leader == Some(id));
-        if mine && self.following.on_gone(id) {
-            self.counts.hints += 1;
-            if !self.is_starting() {
+    /// Handles the exit of a peer's process. If the peer was the leader, starts an election immediately.
+    pub(super) fn on_peer_exited(&mut self, now: Nanos, id: NodeId) {
+        let was_leader = matches!(self.state, State::Follower { leader } if leader == Some(id));
+        if was_leader && self.follower.mark_leader_dead(id) {
+            self.stats.leader_down_hints += 1;
+            if !self.is_loading_state() {
                 self.on_election_timeout(now); // While loading its state, a node campaigns only after its election timeout.
             }
         }

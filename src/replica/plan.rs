@@ -1,49 +1,52 @@
-//! Changes of several members: a plan, whose steps are part of the configuration. Each entry carries out the first step and
-//! contains the rest, so any leader can continue when the entry is committed.
+//! Multi-step membership changes. A *plan* is stored in the configuration. Each configuration entry applies one step and carries
+//! the remaining steps, so any later leader can continue the plan.
 
 use quorate_base::{
     Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step,
 };
 
-use crate::Refusal;
+use crate::ProposeError;
 use crate::core::Replica;
 
-/// The members after a step. `last_contact` returns the current incarnation of a node.
-fn after(
-    before: &Membership,
+/// The members after a step. `incarnation_of` returns the current incarnation of a node.
+fn apply_step(
+    config: &Membership,
     step: &Step,
-    last_contact: impl Fn(NodeId) -> Option<Incarnation>,
-) -> Result<Membership, Refusal> {
+    incarnation_of: impl Fn(NodeId) -> Option<Incarnation>,
+) -> Result<Membership, ProposeError> {
     Ok(match step {
-        Step::Learner { id, incarnation, address } => {
-            if before.member(*id).is_none() && before.members().len() == MEMBERS_MAX {
-                return Err(Refusal::TooMany);
+        Step::AddLearner { id, incarnation, address } => {
+            if config.member(*id).is_none() && config.members().len() == MEMBERS_MAX {
+                return Err(ProposeError::TooManyMembers);
             }
-            let same = |old: &&Member| *incarnation != Incarnation::OPEN && old.incarnation == *incarnation;
-            let key = before.member(*id).filter(same).and_then(|old| old.key);
-            before.with(Member { key, ..Member::new(*id, *incarnation, Role::Learner, address.clone()) })
+            let is_same_incarnation =
+                |old: &&Member| *incarnation != Incarnation::UNKNOWN && old.incarnation == *incarnation;
+            let key = config.member(*id).filter(is_same_incarnation).and_then(|old| old.key);
+            config
+                .with_member(Member { key, ..Member::new(*id, *incarnation, Role::Learner, address.clone()) })
         }
-        Step::Voter { id } => {
-            let member = before.member(*id).ok_or(Refusal::NotReady)?;
-            let incarnation = last_contact(*id).ok_or(Refusal::NotReady)?;
-            let incarnation = if member.is(incarnation) { incarnation } else { member.incarnation };
-            before.with(Member { incarnation, role: Role::Voter, ..member.clone() })
+        Step::Promote { id } => {
+            let member = config.member(*id).ok_or(ProposeError::MemberNotReady)?;
+            let incarnation = incarnation_of(*id).ok_or(ProposeError::MemberNotReady)?;
+            let incarnation =
+                if member.has_incarnation(incarnation) { incarnation } else { member.incarnation };
+            config.with_member(Member { incarnation, role: Role::Voter, ..member.clone() })
         }
-        Step::Remove { id } => before.without(*id),
-        Step::Move { id, address } => {
-            let member = before.member(*id).ok_or(Refusal::NotReady)?;
-            before.with(Member { address: address.clone(), ..member.clone() })
+        Step::Remove { id } => config.without_member(*id),
+        Step::UpdateAddress { id, address } => {
+            let member = config.member(*id).ok_or(ProposeError::MemberNotReady)?;
+            config.with_member(Member { address: address.clone(), ..member.clone() })
         }
     })
 }
 
 /// The progress of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum PlanProgress {
     /// No step is committed.
     New,
     /// The first step is committed.
-    Begun,
+    Started,
     /// Its last step is committed.
     Done,
     /// Another plan has replaced it, or it was lost with the log of its leader.
@@ -52,35 +55,36 @@ pub enum Progress {
 
 impl Replica {
     /// Begins a plan by proposing its first step. Returns the index of that entry, which identifies the plan.
-    pub fn begin_plan(&mut self, now: Nanos, wall_ms: u64, steps: Vec<Step>) -> Result<Index, Refusal> {
-        let planned = &self.config().plan.steps;
-        // A plan whose joining nodes never arrive can be ended by a plan that removes them; nodes that it was to remove
-        // afterwards stay.
-        let goes = |id| steps.contains(&Step::Remove { id });
-        let is_void = planned.first().is_some_and(|first| goes(first.id()))
-            && planned.iter().all(|step| goes(step.id()) || matches!(step, Step::Remove { .. }));
-        if !planned.is_empty() && !steps.is_empty() && !is_void {
-            return Err(Refusal::Pending);
+    pub fn begin_plan(&mut self, now: Nanos, wall_ms: u64, steps: Vec<Step>) -> Result<Index, ProposeError> {
+        let pending_steps = &self.config().plan.steps;
+        // A pending plan can be cancelled by removing the nodes that it adds, for example if they never start. Its own pending
+        // removals are then dropped.
+        let is_removed = |id| steps.contains(&Step::Remove { id });
+        let cancels_plan = pending_steps.first().is_some_and(|first| is_removed(first.id()))
+            && pending_steps.iter().all(|step| is_removed(step.id()) || matches!(step, Step::Remove { .. }));
+        if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan {
+            return Err(ProposeError::ChangePending);
         }
         if steps.len() > STEPS_MAX {
-            return Err(Refusal::TooLong);
+            return Err(ProposeError::TooManySteps);
         }
         // Check that all steps are possible, except whether a learner will catch up, which cannot be known yet.
-        let (mut config, mut is_known) = (self.config().clone(), true);
+        let (mut config, mut can_check_quorum) = (self.config().clone(), true);
         for step in &steps {
-            let next = after(&config, step, |_| Some(Incarnation(u64::MAX)))?;
-            if !next.follows(&config) {
-                return Err(Refusal::TwoAtOnce);
+            let next = apply_step(&config, step, |_| Some(Incarnation(u64::MAX)))?;
+            if !next.can_follow(&config) {
+                return Err(ProposeError::InvalidVoterChange);
             }
-            // After a removal, enough of the remaining voters must answer.
-            is_known &= !matches!(step, Step::Voter { .. });
-            if is_known && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next) {
-                return Err(Refusal::TooFewLeft);
+            // A removal must leave an active quorum. After a promotion, that cannot be checked in advance.
+            can_check_quorum &= !matches!(step, Step::Promote { .. });
+            if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next)
+            {
+                return Err(ProposeError::WouldLoseQuorum);
             }
             config = next;
         }
-        let since = self.last().next();
-        let plan = Plan::new(since, steps);
+        let start_index = self.last_index().next();
+        let plan = Plan::new(start_index, steps);
         let config = self.next_config(plan)?;
         self.propose_config(now, wall_ms, &config)
     }
@@ -89,65 +93,69 @@ impl Replica {
     /// step is proposed once the previous one is committed and the step is possible. When no step is left, members' keys are
     /// recorded.
     pub fn advance_plan(&mut self, now: Nanos, wall_ms: u64) {
-        if self.leads().is_none() || self.log().config_at() > self.commit() || !self.may_propose() {
+        if self.leader_epoch().is_none() || self.log().config_index() > self.commit() || !self.can_propose() {
             return;
         }
-        if self.config().is_open() {
-            let named = self.named();
-            if !named.is_open() {
-                let _ = self.propose_config(now, wall_ms, &named);
+        if self.config().has_unknown_incarnations() {
+            let config = self.config_with_incarnations();
+            if !config.has_unknown_incarnations() {
+                let _ = self.propose_config(now, wall_ms, &config);
             }
         } else if !self.config().plan.steps.is_empty()
             && let Ok(config) = self.next_config(self.config().plan.clone())
         {
             let _ = self.propose_config(now, wall_ms, &config);
-        } else if self.config().plan.steps.is_empty() && self.lacks_keys() || self.lacks_own_key() {
+        } else if self.config().plan.steps.is_empty() && self.has_unrecorded_keys()
+            || self.is_own_key_unrecorded()
+        {
             let config = self.with_keys(self.config().clone(), true);
             let _ = self.propose_config(now, wall_ms, &config);
         }
     }
 
     /// The configuration with the founders' incarnations, as far as they are known.
-    fn named(&self) -> Membership {
+    fn config_with_incarnations(&self) -> Membership {
         let mut config = self.config().clone();
-        for member in self.config().voters().filter(|member| member.incarnation == Incarnation::OPEN) {
+        for member in self.config().voters().filter(|member| member.incarnation == Incarnation::UNKNOWN) {
             if let Some(incarnation) = self.incarnation_of(member.id) {
-                config = config.with(Member { incarnation, ..member.clone() });
+                config = config.with_member(Member { incarnation, ..member.clone() });
             }
         }
         config
     }
 
     /// The configuration after the first step of a plan, with the remaining steps.
-    fn next_config(&self, mut plan: Plan) -> Result<Membership, Refusal> {
+    fn next_config(&self, mut plan: Plan) -> Result<Membership, ProposeError> {
         let mut config = self.config().clone();
         if !plan.steps.is_empty() {
             let step = plan.steps.remove(0);
-            if matches!(step, Step::Voter { id } if !self.is_caught_up(id)) {
-                return Err(Refusal::NotReady);
+            if matches!(step, Step::Promote { id } if !self.is_caught_up(id)) {
+                return Err(ProposeError::MemberNotReady);
             }
-            config = after(&config, &step, |id| self.incarnation_of(id))?;
+            config = apply_step(&config, &step, |id| self.incarnation_of(id))?;
         }
         config.plan = plan;
         Ok(self.with_keys(config, false))
     }
 
-    /// The progress of this plan, according to what is committed here.
-    pub fn plan_progress(&self, since: Index) -> Progress {
+    /// The progress of the plan that started at `start_index`, according to the local commit index.
+    pub fn plan_progress(&self, start_index: Index) -> PlanProgress {
         let commit = self.commit();
-        let decided =
-            || self.log().configs().iter().filter(|(at, _)| *at <= commit).map(|(_, config)| &config.plan);
-        if decided().any(|plan| plan.since == since && plan.steps.is_empty()) {
-            return Progress::Done;
+        let committed_plans = || {
+            self.log().configs().iter().filter(|(index, _)| *index <= commit).map(|(_, config)| &config.plan)
+        };
+        if committed_plans().any(|plan| plan.start_index == start_index && plan.steps.is_empty()) {
+            return PlanProgress::Done;
         }
-        let known = self.log().configs().iter().any(|(_, config)| config.plan.since == since);
-        let over = decided().any(|plan| plan.since > since) || (commit >= since && !known);
-        if over {
-            Progress::Replaced
-        } else if commit >= since {
-            Progress::Begun
+        let is_in_log = self.log().configs().iter().any(|(_, config)| config.plan.start_index == start_index);
+        let is_replaced = committed_plans().any(|plan| plan.start_index > start_index)
+            || (commit >= start_index && !is_in_log);
+        if is_replaced {
+            PlanProgress::Replaced
+        } else if commit >= start_index {
+            PlanProgress::Started
         } else {
-            Progress::New
+            PlanProgress::New
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Linearizable reads: answered at the commit point of the time when they arrived, once it is certain that this node was the
-//! leader then.
+//! Linearizable reads, as in Raft's ReadIndex. A read's index is the commit index at its arrival. The read is released once a
+//! quorum or the lease confirms that this node was still the leader at that time.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
@@ -8,22 +8,21 @@ use crate::Msg;
 use crate::core::{Effect, Replica, State};
 use crate::peer::Peer;
 
-/// How long reads wait for the quickest peers; after that, all peers are asked.
-const LATE: Nanos = Nanos(2_000_000);
+/// How long reads wait for the fastest peers before the leader contacts all peers.
+const BROADCAST_DELAY: Nanos = Nanos(2_000_000);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Read {
+pub(super) struct PendingRead {
     pub from: MemberId,
     pub id: u64,
-    pub probe: u64,
+    pub read_round: u64,
     index: Index,
-    /// When it arrived, by this node's clock.
-    since: Nanos,
+    received_at: Nanos,
 }
 
-impl Read {
-    pub fn since(&self) -> Nanos {
-        self.since
+impl PendingRead {
+    pub fn received_at(&self) -> Nanos {
+        self.received_at
     }
 
     pub fn index(&self) -> Index {
@@ -32,100 +31,115 @@ impl Read {
 }
 
 impl Replica {
-    /// Starts a linearizable read of this node; answered by `ReadReady` or `ReadFailed`.
+    /// Starts a linearizable read. It completes with `Effect::ReadReady` or `Effect::ReadFailed`.
     pub fn read(&mut self, now: Nanos, id: u64) {
         match self.leader() {
-            Some(leader) if leader == self.options.me => self.take_read(now, self.member_id(), id),
+            Some(leader) if leader == self.options.node_id => self.enqueue_read(now, self.member_id(), id),
             Some(leader) => {
                 self.forwarded_reads.push(now, id);
                 let epoch = self.promised();
                 self.send(leader, Msg::ReadIndex { epoch, id });
             }
-            None => self.out.push(Effect::ReadFailed { id }),
+            None => self.effects.push(Effect::ReadFailed { id }),
         }
         self.finish_step(now);
     }
 
     pub(super) fn on_read_index(&mut self, now: Nanos, from: MemberId, epoch: Epoch, id: u64) {
         if epoch == self.promised() && self.is_leader() {
-            self.take_read(now, from, id);
+            self.enqueue_read(now, from, id);
         } // Otherwise the follower will learn of the new epoch by itself.
     }
 
-    pub(super) fn take_read(&mut self, now: Nanos, from: MemberId, id: u64) {
+    pub(super) fn enqueue_read(&mut self, now: Nanos, from: MemberId, id: u64) {
         let commit = self.commit;
         let State::Leader(state) = &mut self.state else { return };
-        if commit < state.start && !planted::is(Bug::ReadBeforeOpen) {
-            return state.early.push((from, id)); // It is not certain yet what earlier epochs have committed.
+        if commit < state.start_index && !planted::is(Bug::ReadBeforeOpen) {
+            return state.deferred_reads.push((from, id)); // The commit index may still miss commits of earlier epochs.
         }
-        // One probe serves all reads that arrive before it is sent.
+        // One read round serves all reads that arrive before it is sent.
         if !planted::is(Bug::CountEarlyProbes) {
-            state.renumber_probe();
+            state.next_read_round();
         }
-        state.reads.push_back(Read { from, id, probe: state.probe, index: commit, since: now });
+        state.reads.push_back(PendingRead {
+            from,
+            id,
+            read_round: state.read_round,
+            index: commit,
+            received_at: now,
+        });
     }
 
-    /// Whether reads need a response from this peer. The leader asks only enough voters for a majority, because each probe costs
-    /// both sides work and only the quickest responses count.
-    pub(super) fn is_witness(&self, now: Nanos, peer: &Peer) -> bool {
+    /// Whether pending reads need a response from `peer`. The leader first contacts only the fastest majority, because every
+    /// message costs work on both sides.
+    pub(super) fn is_in_read_quorum(&self, now: Nanos, peer: &Peer) -> bool {
         let State::Leader(state) = &self.state else { return false };
-        if state.reads.front().is_some_and(|read| now.since(read.since) >= LATE) {
+        if state.reads.front().is_some_and(|read| now.since(read.received_at) >= BROADCAST_DELAY) {
             return true;
         }
-        let votes = |peer: &Peer| self.config().voters().any(|voter| voter.id == peer.id);
-        let place = |peer: &Peer| (peer.lag(now), peer.id);
-        let is_quicker = |other: &&Peer| other.link && place(other) < place(peer) && votes(other);
-        votes(peer) && self.peers.iter().filter(is_quicker).count() + 1 < self.config().majority()
+        let is_voter = |peer: &Peer| self.config().voters().any(|voter| voter.id == peer.id);
+        let rank = |peer: &Peer| (peer.latency(now), peer.id);
+        let is_faster = |other: &&Peer| other.connected && rank(other) < rank(peer) && is_voter(other);
+        is_voter(peer) && self.peers.iter().filter(is_faster).count() + 1 < self.config().majority()
     }
 
-    /// When reads will have waited for too long.
+    /// The time at which pending reads fall back to contacting all peers.
     pub(super) fn reads_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         let (Some(first), Some(last)) = (state.reads.front(), state.reads.back()) else { return Nanos::MAX };
-        let all_asked = self.peers.iter().all(|peer| !peer.link || peer.probe_sent >= last.probe);
-        if all_asked || self.has_lease(last.since) { Nanos::MAX } else { first.since.plus(LATE) }
+        let sent_to_all =
+            self.peers.iter().all(|peer| !peer.connected || peer.read_round_sent >= last.read_round);
+        if sent_to_all || self.has_lease(last.received_at) {
+            Nanos::MAX
+        } else {
+            first.received_at.plus(BROADCAST_DELAY)
+        }
     }
 
-    /// The newest probe that a majority of voters has answered; `by` returns the last one that a peer has answered. This node
-    /// counts as having answered all. So does `asker`: by its question it confirms that it follows, after its reads arrived.
-    pub(super) fn answered(&self, asker: MemberId, by: impl Fn(&Peer) -> u64) -> u64 {
-        let newest = |member: &Member| {
-            let mut sure = [self.member_id(), asker].into_iter();
-            let is_sure = sure.any(|node| node.id == member.id && member.is(node.incarnation));
-            Index(if is_sure { u64::MAX } else { self.peer_of(member).map_or(0, &by) })
+    /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader implicitly
+    /// acknowledges every round. So does `requester`, whose request proves that it still followed this leader after its reads
+    /// arrived.
+    pub(super) fn quorum_read_round(&self, requester: MemberId, acked_round: impl Fn(&Peer) -> u64) -> u64 {
+        let member_round = |member: &Member| {
+            let mut implicit_acks = [self.member_id(), requester].into_iter();
+            let is_implicit =
+                implicit_acks.any(|node| node.id == member.id && member.has_incarnation(node.incarnation));
+            Index(if is_implicit { u64::MAX } else { self.peer_of(member).map_or(0, &acked_round) })
         };
-        self.config().quorum_index(newest).0
+        self.config().quorum_index(member_round).0
     }
 
     pub(super) fn confirm_reads(&mut self, now: Nanos) {
-        let leased = self.has_lease(now);
+        let has_lease = self.has_lease(now);
         let State::Leader(state) = &mut self.state else { return };
         if state.reads.is_empty() {
             return;
         }
-        let (mut reads, me) = (std::mem::take(&mut state.reads), self.options.me);
-        let confirmed = |asker: MemberId| self.answered(asker, |peer| peer.probe_acked);
-        let (mut ready, mut by_clock) = (Vec::new(), 0);
-        let mut asker = (self.member_id(), confirmed(self.member_id()));
+        let (mut reads, node_id) = (std::mem::take(&mut state.reads), self.options.node_id);
+        let confirmed_round =
+            |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
+        let (mut ready, mut lease_reads) = (Vec::new(), 0);
+        let mut requester = (self.member_id(), confirmed_round(self.member_id()));
         reads.retain(|read| {
-            if asker.0 != read.from {
-                asker = (read.from, confirmed(read.from));
+            if requester.0 != read.from {
+                requester = (read.from, confirmed_round(read.from));
             }
-            // By the lease, if the clock was read after the read arrived.
-            let leased = leased && now > read.since;
-            let sure = read.probe <= asker.1 || leased || planted::is(Bug::ReadWithoutQuorum);
-            by_clock += leased as u64;
-            if sure {
+            // The lease applies only if `now` was taken after the read arrived.
+            let has_lease = has_lease && now > read.received_at;
+            let is_confirmed =
+                read.read_round <= requester.1 || has_lease || planted::is(Bug::ReadWithoutQuorum);
+            lease_reads += has_lease as u64;
+            if is_confirmed {
                 ready.push(*read);
             }
-            !sure
+            !is_confirmed
         });
-        self.counts.leased += by_clock;
+        self.stats.lease_reads += lease_reads;
         for read in ready {
-            self.out.push(if read.from.id == me {
+            self.effects.push(if read.from.id == node_id {
                 Effect::ReadReady { id: read.id, index: read.index }
             } else {
-                let msg = Msg::ReadIndexed { epoch: self.promised(), id: read.id, index: read.index };
+                let msg = Msg::ReadIndexResponse { epoch: self.promised(), id: read.id, index: read.index };
                 Effect::Send { to: read.from.id, msg }
             });
         }
@@ -134,13 +148,13 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_read_indexed(&mut self, epoch: Epoch, id: u64, index: Index) {
-        // An answer from an earlier epoch proves nothing: a newer leader may have committed more since.
+    pub(super) fn on_read_index_response(&mut self, epoch: Epoch, id: u64, index: Index) {
+        // Ignore a response from an earlier epoch, because a newer leader may have committed more since.
         if epoch == self.promised()
-            && let Some(lost) = self.forwarded_reads.confirm(id)
+            && let Some(lost_reads) = self.forwarded_reads.confirm(id)
         {
-            self.out.extend(lost.map(|id| Effect::ReadFailed { id }));
-            self.out.push(Effect::ReadReady { id, index });
+            self.effects.extend(lost_reads.map(|id| Effect::ReadFailed { id }));
+            self.effects.push(Effect::ReadReady { id, index });
         }
     }
 }

@@ -8,32 +8,32 @@ use crate::LastEntry;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogReport {
     pub last_entry: LastEntry,
-    /// Its first unknown slot.
+    /// The voter's first unknown slot.
     pub first_unknown: Option<Index>,
-    /// That slot is above everything that its disk is known to have held.
+    /// Whether `first_unknown` is above the disk's durable watermark, and so may be a torn write.
     pub torn: bool,
-    /// The snapshot under its log is damaged.
+    /// Whether the voter's base snapshot is damaged.
     pub stateless: bool,
     /// The state of the slot that the candidate has lost. Builds up to 0.2 do not send this.
     pub slot: Option<(Index, SlotReport)>,
 }
 
 impl LogReport {
-    /// Whether it has its whole log and the state under it.
-    pub fn is_sound(&self) -> bool {
+    /// Whether the voter has its complete log and the state at the log's base.
+    pub fn is_intact(&self) -> bool {
         self.first_unknown.is_none() && !self.stateless
     }
 
-    /// The state of one slot. The voter accepts no batches from leaders before its promised epoch, so an absent batch stays
-    /// absent. The voter knows the end of its log even if it has lost batches below.
-    pub fn of(&self, lost: Index) -> Option<SlotReport> {
+    /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine it. The voter rejects leaders of
+    /// earlier epochs, so an absent batch stays absent. It knows the end of its log even if it has lost earlier batches.
+    pub fn slot_report(&self, lost_index: Index) -> Option<SlotReport> {
         Some(match (self.first_unknown, self.slot) {
-            _ if self.last_entry.last < lost => SlotReport::Absent,
-            (_, Some((index, copied))) if index == lost => copied,
-            (Some(first_unknown), _) if first_unknown < lost => return None,
-            (Some(first_unknown), _) if first_unknown == lost && self.torn => SlotReport::Torn,
-            (Some(first_unknown), _) if first_unknown == lost => SlotReport::Damaged,
-            _ => SlotReport::Held,
+            _ if self.last_entry.index < lost_index => SlotReport::Absent,
+            (_, Some((index, slot_report))) if index == lost_index => slot_report,
+            (Some(first_unknown), _) if first_unknown < lost_index => return None,
+            (Some(first_unknown), _) if first_unknown == lost_index && self.torn => SlotReport::Torn,
+            (Some(first_unknown), _) if first_unknown == lost_index => SlotReport::Damaged,
+            _ => SlotReport::Present,
         })
     }
 }
@@ -48,13 +48,13 @@ pub enum SlotReport {
     /// The copy was damaged after it was written.
     Damaged = 3,
     /// The voter has a batch in that slot.
-    Held = 4,
+    Present = 4,
 }
 
 impl SlotReport {
     pub fn from_byte(byte: u8) -> Option<SlotReport> {
-        [SlotReport::Absent, SlotReport::Torn, SlotReport::Damaged, SlotReport::Held]
+        [SlotReport::Absent, SlotReport::Torn, SlotReport::Damaged, SlotReport::Present]
             .into_iter()
-            .find(|it| *it as u8 == byte)
+            .find(|report| *report as u8 == byte)
     }
 }

@@ -2,39 +2,41 @@
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
-use quorate_journal::parcel::Base;
+use quorate_journal::message::Base;
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
-use crate::peer::{Mode, Peer};
+use crate::peer::{Peer, ReplicationMode};
 
 /// After this many election timeouts without progress, a fetch no longer delays the recycling of the log.
 const FETCH_TIMEOUTS: u64 = 8;
 
 impl Replica {
-    /// This node begins to write a snapshot of its own. It uses the file, and makes a fetch of the same snapshot unnecessary.
-    pub fn on_saving(&mut self, index: Index) {
+    /// Called when this node starts writing a snapshot. Abandons any fetch of the same snapshot, which would use the same file.
+    pub fn on_snapshot_started(&mut self, index: Index) {
         self.snapshots.on_saving(index);
-        if !self.restarting() && self.install.as_ref().is_some_and(|install| install.base.index == index) {
+        if !self.is_resetting_log()
+            && self.install.as_ref().is_some_and(|install| install.base.index == index)
+        {
             self.abandon_install();
         }
     }
 
-    /// The own snapshot could not be written.
-    pub fn on_snapshot_lost(&mut self) {
+    /// Called when writing a local snapshot has failed.
+    pub fn on_snapshot_failed(&mut self) {
         self.snapshots.on_save_failed();
     }
 
-    /// An own snapshot was written, read back and verified.
-    pub fn on_snapshot(&mut self, now: Nanos, base: Base) {
+    /// Called when a local snapshot has been written, read back and verified.
+    pub fn on_snapshot_saved(&mut self, now: Nanos, base: Base) {
         if self.snapshots.on_saved(base) {
-            self.counts.snapshots += 1;
-            let in_use = |index| self.peers.iter().any(|peer| peer.mode == Mode::Snapshot(index));
+            self.stats.snapshots += 1;
+            let in_use = |index| self.peers.iter().any(|peer| peer.mode == ReplicationMode::Snapshot(index));
             let pruned = self.snapshots.prune(self.log.base().index, in_use);
-            self.out.extend(pruned.into_iter().map(Effect::Drop));
-            self.answer_append();
+            self.effects.extend(pruned.into_iter().map(Effect::RemoveSnapshot));
+            self.send_append_response();
         } else if base.index != self.log.base().index && !self.snapshots().contains(&base) {
-            self.out.push(Effect::Drop(base.index)); // A peer's newer snapshot was installed meanwhile.
+            self.effects.push(Effect::RemoveSnapshot(base.index)); // A peer's newer snapshot was installed meanwhile.
         }
         self.finish_step(now);
     }
@@ -44,14 +46,13 @@ impl Replica {
         self.snapshots.verified()
     }
 
-    /// The index of the newest verified snapshot that would be usable after a crash: the log on this disk must reach it, and on
-    /// a slow disk the state may be ahead of the log. If the log is full, the snapshot counts nevertheless, since only a
-    /// snapshot frees space.
-    pub fn saved(&self) -> Index {
-        let lasts = |own: &Base| {
-            own.index <= self.durable() || self.space.is_full() || planted::is(Bug::SnapshotBeforeLog)
+    /// The index of the newest verified snapshot that would be usable after a crash. The durable log must reach the snapshot,
+    /// which a slow disk can delay. A full log waives this rule, because only a snapshot can free space.
+    pub fn snapshot_index(&self) -> Index {
+        let is_usable = |snapshot: &Base| {
+            snapshot.index <= self.durable() || self.space.is_full() || planted::is(Bug::SnapshotBeforeLog)
         };
-        self.snapshots.newest(lasts).map_or(Index(0), |own| own.index)
+        self.snapshots.newest(is_usable).map_or(Index(0), |snapshot| snapshot.index)
     }
 
     /// The index up to which a majority of the members has verified snapshots.
@@ -59,50 +60,52 @@ impl Replica {
         if !self.is_leader() {
             return self.retention.recyclable();
         }
-        self.saved_by_majority(None)
+        self.quorum_snapshot_index(None)
     }
 
-    /// The same, as if member `with` had this node's newest snapshot already.
-    fn saved_by_majority(&self, with: Option<NodeId>) -> Index {
-        let me = self.options.me;
-        let own = self.saved();
-        let saved = |member: &Member| match self.peer_of(member) {
-            _ if member.id == me => own,
-            Some(peer) if with != Some(peer.id) => peer.snapshot,
-            Some(_) => own,
+    /// The highest snapshot index that a majority has, assuming that `recipient` already has this node's newest snapshot.
+    fn quorum_snapshot_index(&self, recipient: Option<NodeId>) -> Index {
+        let node_id = self.options.node_id;
+        let local_index = self.snapshot_index();
+        let snapshot_index = |member: &Member| match self.peer_of(member) {
+            _ if member.id == node_id => local_index,
+            Some(peer) if recipient != Some(peer.id) => peer.snapshot,
+            Some(_) => local_index,
             None => Index(0),
         };
-        // While a change of members is uncommitted, either configuration may turn out to count.
-        let since = self.log.config_of(self.commit).0;
-        let in_force = self.log.configs().iter().filter(|(at, _)| *at >= since);
-        in_force.map(|(_, config)| config.quorum_index(saved)).min().unwrap_or_default()
+        // While a membership change is uncommitted, require a majority of both configurations.
+        let first_index = self.log.config_for(self.commit).0;
+        let active_configs = self.log.configs().iter().filter(|(index, _)| *index >= first_index);
+        active_configs.map(|(_, config)| config.quorum_index(snapshot_index)).min().unwrap_or_default()
     }
 
-    /// Set by the order stage: there is room to keep the log above `floor`, and above `far` while a follower fetches a
-    /// snapshot.
-    pub fn set_floor(&mut self, floor: Index, far: Index) {
-        self.retention.set_floors(floor, far);
+    /// Sets how far back disk space allows retaining the log. `lag_floor` applies to lagging members, and `fetch_floor` to
+    /// followers that fetch a snapshot.
+    pub fn set_retention_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
+        self.retention.set_floors(lag_floor, fetch_floor);
     }
 
     /// On the leader: finds the snapshot that followers are fetching, the oldest if there are several.
     pub(super) fn track_fetches(&mut self, now: Nanos) {
-        let patience = Nanos(FETCH_TIMEOUTS * self.options.timing.patience.0);
-        let fetches = |peer: &Peer| match peer.mode {
-            Mode::Snapshot(index) if peer.link && now.since(peer.moved_at) < patience => Some(index),
+        let timeout = Nanos(FETCH_TIMEOUTS * self.options.timing.election_timeout.0);
+        let active_fetch = |peer: &Peer| match peer.mode {
+            ReplicationMode::Snapshot(index) if peer.connected && now.since(peer.progress_at) < timeout => {
+                Some(index)
+            }
             _ => None,
         };
-        self.retention.set_being_fetched(self.peers.iter().filter_map(fetches).min());
+        self.retention.set_snapshot_in_transfer(self.peers.iter().filter_map(active_fetch).min());
     }
 
     /// A follower has requested more of a snapshot, or is still loading it.
-    pub fn on_want(&mut self, now: Nanos, from: NodeId, index: Index) {
-        if let Some(peer) = self.peer_mut(from).filter(|peer| peer.mode == Mode::Snapshot(index)) {
-            peer.moved_at = now;
+    pub fn on_fetch_progress(&mut self, now: Nanos, from: NodeId, index: Index) {
+        if let Some(peer) = self.peer_mut(from).filter(|peer| peer.mode == ReplicationMode::Snapshot(index)) {
+            peer.progress_at = now;
         }
     }
 
-    /// The state is being loaded from this disk. Until that is done, no snapshot here is known to be intact. But everything up
-    /// to the newest one was committed, or it would not have been made.
+    /// Called when the state starts loading from the local disk. Snapshots hold only committed batches, so the commit index
+    /// advances to the `newest` snapshot, as far as the log is durable.
     pub fn begin_loading(&mut self, newest: Index) {
         self.snapshots.begin_loading();
         self.commit = self.commit.max(newest.min(self.durable()));
@@ -111,8 +114,8 @@ impl Replica {
         }
     }
 
-    /// The state was loaded from this snapshot, which is the log's base or a newer one. Now the others may be deleted.
-    pub(super) fn on_own_state(&mut self, now: Nanos, base: Base) {
+    /// Called when the state has loaded from a local snapshot at or after the log's base. Deletes the leftover snapshots.
+    pub(super) fn on_local_snapshot_loaded(&mut self, now: Nanos, base: Base) {
         self.snapshots.end_loading();
         if base.index.0 > 0 {
             self.snapshots.insert(base);
@@ -120,150 +123,168 @@ impl Replica {
         self.drop_leftovers(base.index);
         // With other voters, a lost batch is fetched from them, and the log is kept until a majority has such a snapshot.
         if self.config().majority() == 1 {
-            self.rebase_over_lost(now);
+            self.rebase_past_lost_slot(now);
         }
-        self.answer_append();
+        self.send_append_response();
         self.finish_step(now);
     }
 
-    /// If a newer snapshot of this disk covers the first lost slot, which no other node can supply, the log continues from that
-    /// snapshot. Returns false if there is none.
-    pub(super) fn rebase_over_lost(&mut self, now: Nanos) -> bool {
-        let Some(lost) = self.log.first_unknown() else { return false };
+    /// Moves the base past the first lost slot, when no peer can supply that batch. Returns false if no local snapshot covers the
+    /// slot.
+    pub(super) fn rebase_past_lost_slot(&mut self, now: Nanos) -> bool {
+        let Some(lost_index) = self.log.first_unknown() else { return false };
         // A snapshot does not hold the configuration, so skipping a lost membership change would keep the wrong voters. A node
         // without other members has no alternative.
         let is_alone = self.config().members().len() == 1;
-        let covers = |own: &Base| {
-            own.index >= lost && self.log.continues(own) && (is_alone || !self.log.may_hide_config(own.index))
+        let covers_lost_slot = |snapshot: &Base| {
+            snapshot.index >= lost_index
+                && self.log.continues_from(snapshot)
+                && (is_alone || !self.log.may_hide_config(snapshot.index))
         };
-        let base = self.snapshots.newest(covers);
+        let base = self.snapshots.newest(covers_lost_slot);
         base.into_iter().for_each(|base| self.rebase(now, base));
         base.is_some()
     }
 
-    /// The state was loaded from the snapshot at `index`: drops the others that were on the disk.
+    /// Removes the snapshots left over from before startup, now that the snapshot at `index` is loaded.
     pub(super) fn drop_leftovers(&mut self, index: Index) {
-        let fetching = self.install.as_ref().map(|install| install.base.index);
-        let stays = [Some(index), Some(self.log.base().index), fetching];
-        let old = self.snapshots.take_leftovers();
-        self.out.extend(old.into_iter().filter(|&old| !stays.contains(&Some(old))).map(Effect::Drop));
+        let install_index = self.install.as_ref().map(|install| install.base.index);
+        let retained = [Some(index), Some(self.log.base().index), install_index];
+        let obsolete = self.snapshots.take_leftovers();
+        self.effects.extend(
+            obsolete
+                .into_iter()
+                .filter(|&obsolete| !retained.contains(&Some(obsolete)))
+                .map(Effect::RemoveSnapshot),
+        );
     }
 
-    /// Some member lacks the log above this index. Catching up from the log is faster than fetching a snapshot, and any node
-    /// may become the next leader: so all nodes keep the log from here on, as far as they have room.
-    pub(super) fn kept(&self) -> Index {
+    /// The match index of the slowest member. All nodes retain the log above it while space allows, because catching up from the
+    /// log is faster than fetching a snapshot, and any node may become leader.
+    pub(super) fn min_match(&self) -> Index {
         if !self.is_leader() {
-            return self.retention.slowest();
+            return self.retention.min_match();
         }
-        let slowest = self.config().members().iter().map(|member| self.matched(member)).min();
-        slowest.unwrap_or_default()
+        let min_match = self.config().members().iter().map(|member| self.match_index(member)).min();
+        min_match.unwrap_or_default()
     }
 
-    /// The newest snapshot that the log may start from, if it is newer than the current base. `keep` batches stay in the log
-    /// for members that lag a little, and more if there is room for those that lag far behind.
-    pub fn next_base(&self, keep: u64, room: bool) -> Option<Base> {
-        let limit = if room { self.retention.limit(self.kept()) } else { Index(u64::MAX) };
-        let upto = self.recyclable().min(limit);
-        let spare = self.commit.0.saturating_sub(keep);
-        // If this disk has lost a batch that the snapshot covers, it may be gone from all logs: do not wait for it.
-        let lost = self.log.first_missing().unwrap_or(Index(u64::MAX));
-        let decided = |index: Index| index <= self.commit || lost <= index;
-        let fits = |index: Index| {
-            index <= upto && (index.0 <= spare || lost <= index) && index <= self.applied && decided(index)
+    /// The newest snapshot that may become the log's base, if it is newer than the current base. The log keeps `retained_batches`
+    /// for slightly lagging members. With `has_space`, it keeps more for members that are far behind.
+    pub fn next_base(&self, retained_batches: u64, has_space: bool) -> Option<Base> {
+        let limit = if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
+        let up_to = self.recyclable().min(limit);
+        let retention_limit = self.commit.0.saturating_sub(retained_batches);
+        // Do not wait for a lost batch that the snapshot covers, because all other logs may have recycled it.
+        let lost_index = self.log.first_missing().unwrap_or(Index(u64::MAX));
+        let is_committed = |index: Index| index <= self.commit || lost_index <= index;
+        let is_eligible = |index: Index| {
+            index <= up_to
+                && (index.0 <= retention_limit || lost_index <= index)
+                && index <= self.applied
+                && is_committed(index)
         };
-        // A lost change of members has to come from a peer, as the batch or with the offer of a snapshot.
-        let base = self.snapshots.newest(|base| fits(base.index) && !self.log.may_hide_config(base.index))?;
+        // A lost membership change must come from a peer, either as the batch or in a snapshot offer.
+        let base =
+            self.snapshots.newest(|base| is_eligible(base.index) && !self.log.may_hide_config(base.index))?;
         (base.index > self.log.base().index && self.install.is_none()).then_some(base)
     }
 
-    /// Makes this verified snapshot the base of the log. Damaged slots that it covers are no longer missed.
+    /// Makes a verified snapshot the base of the log. Damaged slots that it covers no longer need repair.
     pub fn rebase(&mut self, now: Nanos, base: Base) {
-        let old = self.older_snapshots(base.index);
+        let obsolete = self.older_snapshots(base.index);
         self.snapshots.remove_below(base.index);
         self.log.rebase(base);
         self.update_durable();
-        self.raise_commit(base.index); // A lost slot below the base may have held the commit point back.
+        self.advance_commit(base.index); // A lost slot below the base may have held the commit point back.
         self.superblock.set_dirty();
-        self.out.push(Effect::Rebased { base, old });
+        self.effects.push(Effect::Rebased { base, obsolete });
         self.finish_step(now);
     }
 
-    /// The snapshots that one at `index` replaces, including that of the log's base, whose file here may be damaged.
+    /// The snapshots that a snapshot at `index` makes obsolete. Includes the log's base, even if its file is damaged.
     pub(super) fn older_snapshots(&self, index: Index) -> Vec<Index> {
-        let mut old: Vec<Index> = self.snapshots().iter().map(|own| own.index).collect();
-        old.push(self.log.base().index);
-        old.sort();
-        old.dedup();
-        old.retain(|&older| older.0 > 0 && older < index);
-        old.extend(planted::is(Bug::PurgeLastSnapshot).then_some(index));
-        old
+        let mut obsolete: Vec<Index> = self.snapshots().iter().map(|snapshot| snapshot.index).collect();
+        obsolete.push(self.log.base().index);
+        obsolete.sort();
+        obsolete.dedup();
+        obsolete.retain(|&older| older.0 > 0 && older < index);
+        obsolete.extend(planted::is(Bug::PurgeLastSnapshot).then_some(index));
+        obsolete
     }
 
-    /// On the leader: this follower needs batches that are no longer in the log.
-    pub(super) fn offer_snapshot(&mut self, now: Nanos, place: usize) {
-        let (base, upto) = (self.log.base(), self.saved_by_majority(Some(self.peers[place].id)));
-        let newest = self.snapshots.newest(|own| own.index <= upto && own.index >= base.index);
+    /// Offers a snapshot to a follower that needs batches that are no longer in the log.
+    pub(super) fn offer_snapshot(&mut self, now: Nanos, peer_index: usize) {
+        let (base, up_to) = (self.log.base(), self.quorum_snapshot_index(Some(self.peers[peer_index].id)));
+        let newest =
+            self.snapshots.newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
         let base = newest.unwrap_or(base);
-        self.peers[place].fetch(base.index, now);
-        self.offer(self.peers[place].id, base);
+        self.peers[peer_index].begin_snapshot(base.index, now);
+        self.send_snapshot_offer(self.peers[peer_index].id, base);
     }
 
-    /// This disk cannot read a snapshot that a peer has requested. A new one is needed, but committing it may take the
-    /// acknowledgements of the very peers that wait for this one. So a node that has the snapshot should lead.
+    /// Called when a snapshot that a peer requested cannot be read. A new snapshot is needed, but committing it may require the
+    /// very peers that are waiting. If the unreadable snapshot is the base, leadership therefore moves to a node that has a
+    /// snapshot.
     pub fn on_unreadable_snapshot(&mut self, now: Nanos, index: Index) {
         self.snapshots.remove(index);
         if self.is_leader() {
             self.snapshots.request();
         }
-        let heir = self.peers.iter().filter(|peer| peer.link && peer.snapshot >= self.log.base().index);
+        let transferee =
+            self.peers.iter().filter(|peer| peer.connected && peer.snapshot >= self.log.base().index);
         if self.is_leader()
             && index == self.log.base().index
-            && let Some(heir) = heir.max_by_key(|peer| (peer.matched, peer.id)).map(|peer| peer.id)
+            && let Some(transferee) =
+                transferee.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
         {
-            self.out.push(Effect::Tell(format!(
-                "the snapshot at {index} cannot be read for a peer; transferring leadership to node {heir}, which has one"
+            self.effects.push(Effect::Log(format!(
+                "the snapshot at {index} cannot be read for a peer; transferring leadership to node {transferee}, which has one"
             )));
-            let _ = self.transfer(now, heir);
+            let _ = self.transfer_leadership(now, transferee);
         }
     }
 
-    fn offer(&mut self, to: NodeId, base: Base) {
-        let (config_at, config) = self.log.config_of(base.index).clone();
-        let (epoch, leads) = (self.promised(), self.is_leader());
+    fn send_snapshot_offer(&mut self, to: NodeId, base: Base) {
+        let (config_index, config) = self.log.config_for(base.index).clone();
+        let (epoch, is_leader) = (self.promised(), self.is_leader());
         // The order stage fills in the length, since it knows the file.
-        self.send(to, Msg::Offer { epoch, leads, base, length: 0, config, config_at });
+        self.send(to, Msg::SnapshotOffer { epoch, is_leader, base, length: 0, config, config_index });
     }
 
-    /// A node lacks its state, or has damage that a snapshot would cover. Without a leader, any node offers its newest snapshot
-    /// that may serve as a base: its content is committed, whichever node leads next.
-    pub(super) fn on_need(&mut self, now: Nanos, from: NodeId, epoch: Epoch, above: Index) {
+    /// Handles a request from a node that has lost its state or a batch. While there is no leader, any node may offer a snapshot,
+    /// because snapshots hold only committed batches.
+    pub(super) fn on_snapshot_request(&mut self, now: Nanos, from: NodeId, epoch: Epoch, above: Index) {
         if self.leader().is_none() {
-            let safe = self.retention.recyclable().max(self.log.base().index);
-            let fits =
-                |own: &Base| own.index <= safe && own.index > above && !self.log.may_hide_config(own.index);
-            if let Some(base) = self.snapshots.newest(fits) {
-                self.offer(from, base);
+            let safe_index = self.retention.recyclable().max(self.log.base().index);
+            let is_eligible = |snapshot: &Base| {
+                snapshot.index <= safe_index
+                    && snapshot.index > above
+                    && !self.log.may_hide_config(snapshot.index)
+            };
+            if let Some(base) = self.snapshots.newest(is_eligible) {
+                self.send_snapshot_offer(from, base);
             }
             return;
         }
         if let Some(peer) = self.peer_mut(from) {
-            peer.lacks = 2;
+            peer.needs_snapshot_countdown = 2;
         }
         // Offer a snapshot that a majority will have once this follower has it: only then may the follower's log be dropped. If
         // the follower were not counted, two of three nodes that lost their copies would wait for each other forever.
-        let upto = self.saved_by_majority(Some(from));
-        let newest = self.snapshots.newest(|own| own.index <= upto);
+        let up_to = self.quorum_snapshot_index(Some(from));
+        let newest = self.snapshots.newest(|snapshot| snapshot.index <= up_to);
         let newest = newest.filter(|newest| newest.index > above);
         if newest.is_none() && above.0 > 0 && self.is_leader() {
             self.snapshots.request();
         }
-        let Some(newest) = newest else { return }; // It will ask again.
+        let Some(newest) = newest else { return }; // The follower will retry.
         if self.is_leader()
             && epoch == self.promised()
-            && let Some(place) = self.peers.iter().position(|peer| peer.id == from)
+            && let Some(peer_index) = self.peers.iter().position(|peer| peer.id == from)
         {
-            self.peers[place].fetch(newest.index, now);
-            self.offer(from, newest);
+            self.peers[peer_index].begin_snapshot(newest.index, now);
+            self.send_snapshot_offer(from, newest);
         }
     }
 }

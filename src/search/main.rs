@@ -3,7 +3,7 @@
 mod cluster;
 mod cost;
 mod moves;
-mod rights;
+mod permissions;
 mod siege;
 
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use clap::Parser;
 use quorate_base::planted::{self, Bug};
 
 #[global_allocator]
-static ALLOCATOR: quorate_harness::heap::Counting = quorate_harness::heap::Counting;
+static ALLOCATOR: quorate_harness::heap::CountingAllocator = quorate_harness::heap::CountingAllocator;
 
 #[derive(Parser)]
 enum Command {
@@ -20,9 +20,9 @@ enum Command {
     Cost(cost::Args),
     /// Simulate live moves from etcd, and back, under faults
     Move(moves::Args),
-    /// Look for requests that read or change more than their client may
-    Rights(rights::Args),
-    /// Run the rights search, the cost corpus and restarts against processes that serve other clients
+    /// Look for requests that read or change data without permission
+    Rights(permissions::Args),
+    /// Run the permission search, the cost corpus and restarts against processes that serve other clients
     Siege(siege::Args),
 }
 
@@ -33,14 +33,14 @@ fn parse_bug(name: &str) -> Result<Bug, &'static str> {
     }
 }
 
-/// A thread caches compiled patterns, and a cache hit leaves a node more time in its turn. So a seed gives the same run only on a
-/// new thread.
+/// Calls `run` on a new thread with `bug` planted. A seed is reproducible only on a new thread, because each thread caches
+/// compiled patterns, and a cache hit leaves a node more of its turn budget.
 fn on_new_thread<R: Send>(bug: Option<Bug>, run: impl FnOnce() -> R + Send) -> R {
-    let planted = || {
+    let run_with_bug = || {
         planted::choose(bug);
         run()
     };
-    std::thread::scope(|scope| scope.spawn(planted).join())
+    std::thread::scope(|scope| scope.spawn(run_with_bug).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
@@ -48,10 +48,10 @@ fn main() -> ExitCode {
     let result = match Command::parse() {
         Command::Cost(args) => cost::run(&args),
         Command::Move(args) => moves::run(&args),
-        Command::Rights(args) => rights::run(args),
+        Command::Rights(args) => permissions::run(args),
         Command::Siege(args) => siege::run(args),
     };
     result
-        .inspect_err(|why| eprintln!("quorate-search: {why}"))
+        .inspect_err(|error| eprintln!("quorate-search: {error}"))
         .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

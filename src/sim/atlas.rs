@@ -7,87 +7,103 @@
 
 use quorate_base::ports::File;
 use quorate_base::{Index, NodeId, PAGE};
-use quorate_journal::{BATCH_MAX, BatchHead, COPIES, COPY, Frame, Kind};
+use quorate_journal::{BATCH_MAX, BatchHeader, COPIES, COPY_BYTES, Frame, Kind};
 
 #[derive(Clone, Debug)]
-pub struct Atlas {
+pub struct FaultAtlas {
     node: NodeId,
     members: u8,
     seed: u64,
-    leave: Leave,
+    policy: DamagePolicy,
     /// The node that may lose its whole disk. It belongs to every region's minority.
-    cursed: Option<NodeId>,
+    wipeable_node: Option<NodeId>,
     /// This disk's superblock records the log as durable up to this index. Those batches may lose both body and frame.
-    pub sure: Index,
+    pub durable_index: Index,
 }
 
-/// The page files are one region: all checkpoints of a node share them, and leaves have other borders on each node.
-const PAGES: u64 = 5;
+/// All page files form one region, because a node's checkpoints share them and leaf boundaries differ between nodes.
+const PAGES_REGION: u64 = 5;
 
-/// Batches in a row that suffer the same kind of damage on one node.
-const STRETCH: u64 = 16;
+/// The number of consecutive batches that share one `Zone` on a node.
+const BATCHES_PER_ZONE: u64 = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leave {
+enum DamagePolicy {
     Nothing,
     Minority,
     Everything,
 }
 
-impl Atlas {
+impl FaultAtlas {
     /// Allows no damage.
-    pub fn none() -> Atlas {
-        Atlas { node: NodeId(0), members: 0, seed: 0, leave: Leave::Nothing, cursed: None, sure: Index(0) }
+    pub fn none() -> FaultAtlas {
+        FaultAtlas {
+            node: NodeId(0),
+            members: 0,
+            seed: 0,
+            policy: DamagePolicy::Nothing,
+            wipeable_node: None,
+            durable_index: Index(0),
+        }
     }
 
     /// Allows damage anywhere. Used in tests of the disk itself.
-    pub fn everything() -> Atlas {
-        Atlas { leave: Leave::Everything, ..Atlas::none() }
+    pub fn everything() -> FaultAtlas {
+        FaultAtlas { policy: DamagePolicy::Everything, ..FaultAtlas::none() }
     }
 
     /// The atlas for `node`, which is one of the founders 1 to `members` or joins them later.
-    pub fn of(node: NodeId, members: u8, seed: u64, cursed: Option<NodeId>) -> Atlas {
-        Atlas { node, members, seed, leave: Leave::Minority, cursed, sure: Index(0) }
+    pub fn new(node: NodeId, members: u8, seed: u64, wipeable_node: Option<NodeId>) -> FaultAtlas {
+        FaultAtlas {
+            node,
+            members,
+            seed,
+            policy: DamagePolicy::Minority,
+            wipeable_node,
+            durable_index: Index(0),
+        }
     }
 
     /// Whether this node is in the minority that may lose the region.
     fn allows(&self, region: u64) -> bool {
-        match self.leave {
-            Leave::Nothing => false,
-            Leave::Everything => true,
+        match self.policy {
+            DamagePolicy::Nothing => false,
+            DamagePolicy::Everything => true,
             // A node that joins later could form a majority with the minority that has lost the region.
-            Leave::Minority if self.node.0 > self.members => false,
-            Leave::Minority => {
+            DamagePolicy::Minority if self.node.0 > self.members => false,
+            DamagePolicy::Minority => {
                 let minority = usize::from(self.members.saturating_sub(1) / 2);
-                let weight = |node: NodeId| match self.cursed == Some(node) {
+                // Rendezvous hashing: the minority consists of the nodes with the lowest weights. The wipeable node has weight 0,
+                // and `| 1` keeps all others above it.
+                let weight = |node: NodeId| match self.wipeable_node == Some(node) {
                     true => 0,
                     false => {
                         mix(self.seed ^ region.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(node.0) << 56)
                             | 1
                     }
                 };
-                let mine = weight(self.node);
-                let before =
-                    (1..=self.members).filter(|&n| NodeId(n) != self.node && weight(NodeId(n)) < mine);
-                before.count() < minority
+                let own_weight = weight(self.node);
+                let lighter_nodes =
+                    (1..=self.members).filter(|&n| NodeId(n) != self.node && weight(NodeId(n)) < own_weight);
+                lighter_nodes.count() < minority
             }
         }
     }
 
     /// Whether this node may lose the contents of `page` in this file image.
     pub fn allows_page(&self, file: File, image: &[u8], page: usize) -> bool {
-        match (self.leave, file) {
-            (Leave::Nothing, _) => false,
-            (Leave::Everything, _) => true,
-            (_, File::Super) => page / (COPY / PAGE) == self.spare_copy(),
-            (_, File::Pages(_)) => self.allows(PAGES),
-            (_, File::Snapshot(index) | File::Twin(index)) => self.allows(index.0 << 8 | 1),
+        match (self.policy, file) {
+            (DamagePolicy::Nothing, _) => false,
+            (DamagePolicy::Everything, _) => true,
+            (_, File::Superblock) => page / (COPY_BYTES / PAGE) == self.faulty_copy(),
+            (_, File::Pages(_)) => self.allows(PAGES_REGION),
+            (_, File::Snapshot(index) | File::AltSnapshot(index)) => self.allows(index.0 << 8 | 1),
             (_, File::Segment(_)) => {
-                let here = &image[page * PAGE..][..PAGE];
-                match region_of(here) {
+                let page_bytes = &image[page * PAGE..][..PAGE];
+                match region_of(page_bytes) {
                     Some(region) => self.allows_region(region),
-                    None => match batch_over(image, page) {
-                        Some(head) => self.allows_region(Region::Body(head.index.0)),
+                    None => match batch_containing(image, page) {
+                        Some(header) => self.allows_region(Region::Body(header.index.0)),
                         // The page is unused, or holds leftovers from an earlier use of the segment.
                         None => self.zone(page as u64) == Zone::Bodies && self.allows((page as u64) << 8 | 3),
                     },
@@ -98,27 +114,27 @@ impl Atlas {
 
     /// Whether a write of these bytes may be lost.
     pub fn allows_bytes(&self, file: File, offset: u64, bytes: &[u8]) -> bool {
-        match (self.leave, file) {
-            (Leave::Nothing, _) => false,
-            (Leave::Everything, _) => true,
-            (_, File::Super) => offset as usize / COPY == self.spare_copy(),
-            (_, File::Pages(_)) => self.allows(PAGES),
-            (_, File::Snapshot(index) | File::Twin(index)) => self.allows(index.0 << 8 | 1),
+        match (self.policy, file) {
+            (DamagePolicy::Nothing, _) => false,
+            (DamagePolicy::Everything, _) => true,
+            (_, File::Superblock) => offset as usize / COPY_BYTES == self.faulty_copy(),
+            (_, File::Pages(_)) => self.allows(PAGES_REGION),
+            (_, File::Snapshot(index) | File::AltSnapshot(index)) => self.allows(index.0 << 8 | 1),
             (_, File::Segment(_)) => region_of(bytes).is_some_and(|region| self.allows_region(region)),
         }
     }
 
     pub fn allows_region(&self, region: Region) -> bool {
         match region {
-            Region::Frame(index) => match self.zone(index / STRETCH) {
+            Region::Frame(index) => match self.zone(index / BATCHES_PER_ZONE) {
                 // An intact body can replace its frame, so any number of nodes may lose the frame.
                 Zone::Frames => mix(self.seed ^ index) & 1 == 1,
-                Zone::Both => index <= self.sure.0 && self.allows(index << 8 | 2),
+                Zone::Both => index <= self.durable_index.0 && self.allows(index << 8 | 2),
                 Zone::States | Zone::Bodies => false,
             },
-            Region::Body(index) => match self.zone(index / STRETCH) {
+            Region::Body(index) => match self.zone(index / BATCHES_PER_ZONE) {
                 Zone::Bodies => self.allows(index << 8 | 2),
-                Zone::Both => index <= self.sure.0 && self.allows(index << 8 | 2),
+                Zone::Both => index <= self.durable_index.0 && self.allows(index << 8 | 2),
                 Zone::Frames | Zone::States => false,
             },
             Region::State(sequence) => {
@@ -129,8 +145,8 @@ impl Atlas {
 
     /// Picks the kind of data that may be damaged in one stretch of the log. Above the watermark, no journal can distinguish the
     /// loss of both body and frame from a power failure. Both may be lost only after the superblock records the batch as durable.
-    fn zone(&self, stretch: u64) -> Zone {
-        match mix(self.seed ^ u64::from(self.node.0) << 32 ^ stretch.rotate_left(13)) % 6 {
+    fn zone(&self, zone_index: u64) -> Zone {
+        match mix(self.seed ^ u64::from(self.node.0) << 32 ^ zone_index.rotate_left(13)) % 6 {
             0 => Zone::Frames,
             1 => Zone::States,
             2 => Zone::Both,
@@ -139,16 +155,17 @@ impl Atlas {
     }
 
     /// Whether the superblock copy at this offset is the one that may be damaged.
-    pub fn is_spare(&self, offset: u64) -> bool {
-        self.leave == Leave::Minority && offset as usize / COPY == self.spare_copy()
+    pub fn is_faulty_copy(&self, offset: u64) -> bool {
+        self.policy == DamagePolicy::Minority && offset as usize / COPY_BYTES == self.faulty_copy()
     }
 
     /// The one superblock copy that may be damaged here.
-    fn spare_copy(&self) -> usize {
+    fn faulty_copy(&self) -> usize {
         (mix(self.seed ^ u64::from(self.node.0) << 40) % COPIES as u64) as usize
     }
 }
 
+/// The kind of data that may be damaged in one stretch of a node's log. `Both` means batch frames and their bodies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Zone {
     Frames,
@@ -167,8 +184,8 @@ pub enum Region {
 
 /// The region that starts at the beginning of `bytes`, if any.
 fn region_of(bytes: &[u8]) -> Option<Region> {
-    if let Ok(head) = BatchHead::decode(bytes) {
-        return Some(Region::Body(head.index.0));
+    if let Ok(header) = BatchHeader::decode(bytes) {
+        return Some(Region::Body(header.index.0));
     }
     let frame = Frame::decode(bytes.get(..PAGE)?).ok()?;
     Some(match frame.kind {
@@ -177,15 +194,16 @@ fn region_of(bytes: &[u8]) -> Option<Region> {
     })
 }
 
-/// The batch whose pages include this one.
-fn batch_over(image: &[u8], page: usize) -> Option<BatchHead> {
+/// Returns the header of the batch whose body includes `page`.
+fn batch_containing(image: &[u8], page: usize) -> Option<BatchHeader> {
     let first = page.saturating_sub(BATCH_MAX / PAGE);
     (first..=page).rev().find_map(|start| {
-        let head = BatchHead::decode(&image[start * PAGE..]).ok()?;
-        (start * PAGE + head.length as usize > page * PAGE).then_some(head)
+        let header = BatchHeader::decode(&image[start * PAGE..]).ok()?;
+        (start * PAGE + header.length as usize > page * PAGE).then_some(header)
     })
 }
 
+/// The SplitMix64 finalizer.
 fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -200,20 +218,22 @@ mod tests {
     fn every_region_may_be_lost_on_a_minority_only() {
         for members in [1, 3, 4, 5] {
             for region in 0..500 {
-                let losers = (1..=members + 2)
-                    .filter(|&n| Atlas::of(NodeId(n), members, 77, Some(NodeId(2))).allows(region))
+                let faulty_nodes = (1..=members + 2)
+                    .filter(|&n| FaultAtlas::new(NodeId(n), members, 77, Some(NodeId(2))).allows(region))
                     .collect::<Vec<_>>();
-                assert_eq!(losers.len(), usize::from((members - 1) / 2));
-                assert!(members < 3 || losers.contains(&2));
+                assert_eq!(faulty_nodes.len(), usize::from((members - 1) / 2));
+                assert!(members < 3 || faulty_nodes.contains(&2));
             }
         }
     }
 
     #[test]
     fn different_regions_fall_on_different_nodes() {
-        let losers: std::collections::BTreeSet<u8> = (0..100)
-            .flat_map(|region| (1..=3).filter(move |&n| Atlas::of(NodeId(n), 3, 5, None).allows(region)))
+        let faulty_nodes: std::collections::BTreeSet<u8> = (0..100)
+            .flat_map(|region| {
+                (1..=3).filter(move |&n| FaultAtlas::new(NodeId(n), 3, 5, None).allows(region))
+            })
             .collect();
-        assert_eq!(losers.len(), 3);
+        assert_eq!(faulty_nodes.len(), 3);
     }
 }

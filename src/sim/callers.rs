@@ -3,228 +3,236 @@
 //! Each caller has its own machine on the virtual network and sends real protocol bytes to the production edge stage and realms.
 //! Responses are checked against the committed log.
 
-mod caller;
-mod chores;
 mod consul;
 mod etcd;
 pub mod first_seconds;
-mod judge;
-mod keeper;
-mod wishes;
+mod native;
+mod native_workload;
+mod oracle;
+mod zk;
+mod zk_workload;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use caller::{Caller, Common};
-use consul::Consul;
-use consul::host::Host;
-pub use consul::roll::HOST_PORT;
-use consul::roll::Roll;
+use consul::ConsulClient;
+use consul::host::ServiceHost;
+use consul::oracle::CatalogOracle;
+pub use consul::oracle::HOST_PORT;
 use consul::watcher::Watcher;
-use etcd::Etcd;
-use judge::{Verdict, short};
-use keeper::Keeper;
+use etcd::EtcdClient;
+use native::{NativeClient, SharedState};
+use native_workload::Workload;
+use oracle::{Verdict, abbreviate};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
-use quorate_realms::catalog::STATE;
+use quorate_realms::catalog::QUERY_STATE;
 use quorate_realms::kv::ops::{Query, Range};
-use quorate_realms::tree::acl::{OwnIds, Scheme};
+use quorate_realms::tree::acl::{AuthIdSet, Scheme};
 use quorate_realms::tree::ops::op;
 use quorate_realms::tree::read::Query as TreeQuery;
 use quorate_state::RealmId;
-use wishes::Taste;
+use zk::ZkClient;
 
-use crate::faults::Swarm;
-use crate::net::{CONSULS, ETCDS, KEEPERS, NetNews, address, caller as machine};
+use crate::faults::SwarmConfig;
+use crate::net::{
+    FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, OwnedNetEvent, address, caller_id as machine,
+};
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
 /// How long a client waits for a response before it tries another server.
-pub const PATIENCE: Nanos = Nanos(1_500_000_000);
+pub const RESPONSE_TIMEOUT: Nanos = Nanos(1_500_000_000);
 /// After this many responses, clients send fewer requests.
-const ENOUGH: u64 = 600;
-/// The longest delay of the last watch events. A client may first have to notice that its server is down.
-const SOON: Nanos = Nanos(6_000_000_000);
-/// In worlds with Consul clients, one server stops `AWAY_AT` into the rest phase and stays down for `AWAY`. The other servers
-/// must take over its health checks.
-const AWAY_AT: Nanos = Nanos(5_000_000_000);
-const AWAY: Nanos = Nanos(9_000_000_000);
-/// Consul clients from number `HOSTS` on register services. Those from `WATCHERS` on run blocking queries.
-const HOSTS: usize = CONSULS + 5;
-const WATCHERS: usize = HOSTS + 3;
+const REPLY_TARGET: u64 = 600;
+/// The maximum delay of the final watch events. A client may first have to notice that its server is down.
+const EVENT_DELAY_MAX: Nanos = Nanos(6_000_000_000);
+/// In worlds with Consul clients, one server stops `OUTAGE_START` into `Phase::Converging` and stays down for `OUTAGE_DURATION`.
+/// The other servers must take over its health checks.
+const OUTAGE_START: Nanos = Nanos(5_000_000_000);
+const OUTAGE_DURATION: Nanos = Nanos(9_000_000_000);
+/// Consul clients from number `FIRST_HOST` on register services. Those from `FIRST_WATCHER` on run blocking queries.
+const FIRST_HOST: usize = FIRST_CONSUL_CLIENT + 5;
+const FIRST_WATCHER: usize = FIRST_HOST + 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Whereabouts {
-    Out,
+enum DialState {
+    Disconnected,
     Dialling(u64),
-    In(ConnId),
+    Connected(ConnId),
 }
 
-/// Connection state that the clients of all protocols have.
-struct Line {
-    at: usize,
+/// Connection state common to the clients of all protocols.
+struct ClientConn {
+    client_id: usize,
     rng: Rng,
     /// The handshake is complete.
-    open: bool,
+    is_ready: bool,
     /// The client wants to close this connection.
-    is_off: bool,
+    should_close: bool,
     /// The approximate time at which the oldest pending request was sent.
-    waits_since: Nanos,
+    waiting_since: Nanos,
 }
 
-impl Line {
-    fn new(at: usize, rng: Rng) -> Line {
-        Line { at, rng, open: false, is_off: false, waits_since: Nanos(0) }
+impl ClientConn {
+    fn new(client_id: usize, rng: Rng) -> ClientConn {
+        ClientConn { client_id, rng, is_ready: false, should_close: false, waiting_since: Nanos(0) }
     }
 }
 
 /// The protocol side of a simulated client. The world manages its connection.
-trait Talks {
-    fn line(&mut self) -> &mut Line;
+trait ProtocolClient {
+    fn conn(&mut self) -> &mut ClientConn;
 
     /// Whether the client waits for responses, or for a connection on which to resume its watches.
-    fn waits(&self) -> bool;
+    fn is_waiting(&self) -> bool;
 
     /// Returns the first bytes to send on a new connection.
-    fn connect(&mut self, now: Nanos, common: &mut Common) -> Vec<u8>;
+    fn connect(&mut self, now: Nanos, shared: &mut SharedState) -> Vec<u8>;
 
-    fn disconnected(&mut self, common: &mut Common);
+    fn on_disconnect(&mut self, shared: &mut SharedState);
 
-    /// Returns the bytes to send now. The client starts new operations only if `eager` is set.
-    fn talk(&mut self, now: Nanos, common: &mut Common, eager: bool) -> Vec<u8>;
+    /// Returns the bytes to send now. The client starts new operations only if `is_active` is set.
+    fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8>;
 
     /// Handles received bytes and returns the bytes to send in response.
-    fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>>;
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>>;
 
     /// Describes a committed change that one of the client's watches has not received.
-    fn lacks(&self, common: &Common) -> Option<String>;
+    fn missed_event(&self, shared: &SharedState) -> Option<String>;
 }
 
-struct Seat {
-    client: Box<dyn Talks>,
-    place: Whereabouts,
+struct ClientSlot {
+    client: Box<dyn ProtocolClient>,
+    state: DialState,
     outbox: Vec<u8>,
-    sending: bool,
-    dials: u64,
+    is_sending: bool,
+    dial_count: u64,
     /// When the client last dialled. The attempt needs a timeout, because a server that dies while accepting never responds.
     dialled_at: Nanos,
 }
 
+/// The callers of a world, which are the simulated clients that use a door's real wire protocol.
 pub struct Callers {
     /// The clients, by machine number.
-    list: BTreeMap<usize, Seat>,
-    common: Common,
-    rest_us: u64,
+    slots: BTreeMap<usize, ClientSlot>,
+    shared: SharedState,
+    think_time_us: u64,
     /// When the keys or the tree last changed.
     changed_at: Nanos,
-    /// Whether `lose_a_server` has had its one attempt. `lost` records which server it stopped, and when.
-    has_lost_one: bool,
-    lost: Option<(NodeId, Nanos)>,
+    /// Whether `stop_one_server` has made its single attempt. `stopped_server` records which server it stopped, and when.
+    has_tried_outage: bool,
+    stopped_server: Option<(NodeId, Nanos)>,
     /// When all members were first seen intact and equal after the faults ended.
-    whole_since: Cell<Option<Nanos>>,
+    healthy_since: Cell<Option<Nanos>>,
 }
 
 impl Callers {
-    /// Draws a swarm whose log segments are large enough for these clients' writes.
-    pub fn swarm(rng: &mut Rng) -> Swarm {
-        let mut swarm = Swarm::draw(rng);
-        (swarm.is_doomed, swarm.puts_back) = (false, false);
-        let largest: u64 = *rng.pick(&[24 << 10, 24 << 10, 24 << 10, 64 << 10, 64 << 10, 1 << 20]);
+    /// Generates a random swarm configuration whose log segments are large enough for these clients' writes.
+    pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
+        let mut swarm = SwarmConfig::random(rng);
+        (swarm.loses_all_copies, swarm.restores_old_disk) = (false, false);
+        let command_bytes_max: u64 = *rng.pick(&[24 << 10, 24 << 10, 24 << 10, 64 << 10, 64 << 10, 1 << 20]);
         let params = &mut swarm.params;
-        let headers = u64::from(params.header_slots) * 4096;
-        params.segment_bytes = params.segment_bytes.max(headers + largest + 3 * 4096);
+        let header_bytes = u64::from(params.header_slots) * 4096;
+        params.segment_bytes = params.segment_bytes.max(header_bytes + command_bytes_max + 3 * 4096);
         swarm.snapshot_bytes = 1 << rng.between(16, 20);
         swarm
     }
 
-    pub fn new(rng: &mut Rng, swarm: &Swarm) -> Callers {
-        let largest =
+    pub fn new(rng: &mut Rng, swarm: &SwarmConfig) -> Callers {
+        let command_bytes_max =
             swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
-        let taste = Taste {
-            bulk: if rng.chance(0.7) { 0 } else { (largest as u64 / 100).min(600) },
-            largest,
-            huge: if rng.chance(0.5) { 0.0 } else { 0.3 },
-            exact: *rng.pick(&[0.0, 0.5, 1.0]),
-            depth: rng.between(1, 12) as usize,
+        let workload = Workload {
+            bulk_max: if rng.chance(0.7) { 0 } else { (command_bytes_max as u64 / 100).min(600) },
+            command_bytes_max,
+            large_value_chance: if rng.chance(0.5) { 0.0 } else { 0.3 },
+            session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
+            pipeline_depth: rng.between(1, 12) as usize,
         };
-        let client = |at, rng: &mut Rng| -> Box<dyn Talks> {
-            match at {
-                ..KEEPERS => Box::new(Caller::new(at, rng.fork())),
-                KEEPERS..ETCDS => Box::new(Keeper::new(at, rng.fork())),
-                ETCDS..CONSULS => Box::new(Etcd::new(at, rng.fork())),
-                CONSULS..HOSTS => Box::new(Consul::new(at, rng.fork())),
-                HOSTS..WATCHERS => Box::new(Host::new(at, rng.fork())),
-                _ => Box::new(Watcher::new(at, rng.fork())),
+        let client = |client_id, rng: &mut Rng| -> Box<dyn ProtocolClient> {
+            match client_id {
+                ..FIRST_ZK_CLIENT => Box::new(NativeClient::new(client_id, rng.fork())),
+                FIRST_ZK_CLIENT..FIRST_ETCD_CLIENT => Box::new(ZkClient::new(client_id, rng.fork())),
+                FIRST_ETCD_CLIENT..FIRST_CONSUL_CLIENT => Box::new(EtcdClient::new(client_id, rng.fork())),
+                FIRST_CONSUL_CLIENT..FIRST_HOST => Box::new(ConsulClient::new(client_id, rng.fork())),
+                FIRST_HOST..FIRST_WATCHER => Box::new(ServiceHost::new(client_id, rng.fork())),
+                _ => Box::new(Watcher::new(client_id, rng.fork())),
             }
         };
-        let mut seat = |at| Seat {
-            client: client(at, rng),
-            place: Whereabouts::Out,
+        let mut slot = |client_id| ClientSlot {
+            client: client(client_id, rng),
+            state: DialState::Disconnected,
             outbox: Vec::new(),
-            sending: false,
-            dials: 0,
+            is_sending: false,
+            dial_count: 0,
             dialled_at: Nanos(0),
         };
-        let has_others = swarm.has_keepers || swarm.has_etcds || swarm.has_consuls;
-        let natives = if has_others { 2 } else { 4 };
-        let keepers = if swarm.has_keepers { KEEPERS..KEEPERS + 4 } else { 0..0 };
-        let etcds = if swarm.has_etcds { ETCDS..ETCDS + 4 } else { 0..0 };
-        let consuls = if swarm.has_consuls { CONSULS..WATCHERS + 4 } else { 0..0 };
-        let list = (0..natives).chain(keepers).chain(etcds).chain(consuls).map(|at| (at, seat(at))).collect();
+        let has_others = swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
+        let native_count = if has_others { 2 } else { 4 };
+        let zk_ids = if swarm.has_zk_clients { FIRST_ZK_CLIENT..FIRST_ZK_CLIENT + 4 } else { 0..0 };
+        let etcd_ids = if swarm.has_etcd_clients { FIRST_ETCD_CLIENT..FIRST_ETCD_CLIENT + 4 } else { 0..0 };
+        let consul_ids = if swarm.has_consul_clients { FIRST_CONSUL_CLIENT..FIRST_WATCHER + 4 } else { 0..0 };
+        let slots = (0..native_count)
+            .chain(zk_ids)
+            .chain(etcd_ids)
+            .chain(consul_ids)
+            .map(|client_id| (client_id, slot(client_id)))
+            .collect();
         Callers {
-            list,
-            common: Common::new(taste),
-            rest_us: 1 << rng.between(10, 14),
+            slots,
+            shared: SharedState::new(workload),
+            think_time_us: 1 << rng.between(10, 14),
             changed_at: Nanos(0),
-            has_lost_one: false,
-            lost: None,
-            whole_since: Cell::new(None),
+            has_tried_outage: false,
+            stopped_server: None,
+            healthy_since: Cell::new(None),
         }
     }
 
     pub fn machines(&self) -> impl Iterator<Item = usize> {
-        self.list.keys().copied()
+        self.slots.keys().copied()
     }
 
-    pub fn close(&self, sum: &mut crate::tally::Tally) {
-        let (tally, judge) = (self.common.tally, &self.common.judge);
-        sum.caller_replies = tally.replies;
-        sum.caller_events = tally.events;
-        sum.caller_resent = tally.resent;
-        sum.caller_compacted = tally.compacted;
-        sum.leases_expired = judge.expired;
-        sum.etcd_replies = tally.etcd_replies;
-        sum.etcd_events = tally.etcd_events;
-        sum.etcd_progress = tally.progress;
-        sum.leases_renewed = tally.renewals;
-        sum.consul_replies = tally.consul_replies;
-        sum.consul_news = tally.consul_news;
-        sum.consul_expired = self.common.consul.roll.expired;
-        sum.consul_probes = self.common.consul.roll.probed;
-        sum.keeper_replies = tally.tree_replies;
-        sum.keeper_events = tally.tree_events;
-        sum.nodes_reaped = judge.tree.reaped;
-        sum.multis_failed = judge.tree.failed;
+    pub fn export_stats(&self, totals: &mut crate::stats::Stats) {
+        let (stats, oracle) = (self.shared.stats, &self.shared.oracle);
+        totals.caller_replies = stats.replies;
+        totals.caller_events = stats.events;
+        totals.caller_resent = stats.retries;
+        totals.caller_compacted = stats.compacted;
+        totals.leases_expired = oracle.expired;
+        totals.etcd_replies = stats.etcd_replies;
+        totals.etcd_events = stats.etcd_events;
+        totals.etcd_progress = stats.progress;
+        totals.leases_renewed = stats.renewals;
+        totals.consul_replies = stats.consul_replies;
+        totals.consul_blocking_replies = stats.consul_watch_replies;
+        totals.consul_expired = self.shared.consul.catalog_oracle.expired;
+        totals.consul_probes = self.shared.consul.catalog_oracle.probe_count;
+        totals.zk_replies = stats.tree_replies;
+        totals.zk_events = stats.tree_events;
+        totals.nodes_reaped = oracle.tree.reaped;
+        totals.multis_failed = oracle.tree.failed_multis;
     }
 
     /// Invariant 10: the tree equals the model's. Reads every znode as the superuser.
-    fn judge_tree(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Verdict {
-        let tree = &self.common.judge.tree;
-        let mut ids = OwnIds::default();
+    fn check_tree(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Verdict {
+        let tree = &self.shared.oracle.tree;
+        let mut ids = AuthIdSet::default();
         ids.add(Scheme::Super, b"");
         for path in tree.paths() {
             for code in [op::GET_DATA, op::GET_CHILDREN, op::GET_ACL] {
                 let record = [&(path.len() as u32).to_be_bytes()[..], path, &[0]].concat();
                 let (mut query, mut out) = (Vec::new(), Vec::new());
-                TreeQuery { session: 0, ids: ids.bytes(), code, record: &record }.write(&mut query);
+                TreeQuery { session: 0, ids: ids.bytes(), opcode: code, record: &record }.write(&mut query);
                 read(&query, &mut out);
                 let expected = [&tree.zxid.to_be_bytes()[..], &tree.read(&query, tree.zxid)].concat();
                 if out != expected {
                     return Err(format!(
                         "10: node {node} has {} at {}, by the log it is {}",
-                        short(&out.escape_ascii().to_string()),
+                        abbreviate(&out.escape_ascii().to_string()),
                         path.escape_ascii(),
-                        short(&expected.escape_ascii().to_string())
+                        abbreviate(&expected.escape_ascii().to_string())
                     ));
                 }
             }
@@ -233,18 +241,18 @@ impl Callers {
     }
 
     /// Invariant 10: the keys equal the model's.
-    fn judge_state(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Verdict {
+    fn check_keys(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Verdict {
         let mut from = vec![0];
         loop {
             let query = Query::Range(Range { key: from, end: vec![0], ..Range::default() });
             let mut out = Vec::new();
             read(&query.encode(), &mut out);
-            let judge = &self.common.judge;
+            let oracle = &self.shared.oracle;
             let (revision, next) =
-                judge.judge_read(&query, &out).map_err(|why| format!("10: node {node}: {why}"))?;
-            if revision != judge.model.revision {
-                let newest = judge.model.revision;
-                return Err(format!("10: node {node} is at revision {revision}, by the log it is {newest}"));
+                oracle.check_read(&query, &out).map_err(|error| format!("10: node {node}: {error}"))?;
+            if revision != oracle.model.revision {
+                let latest = oracle.model.revision;
+                return Err(format!("10: node {node} is at revision {revision}, by the log it is {latest}"));
             }
             let Some(next) = next else { return Ok(()) };
             from = next;
@@ -254,195 +262,210 @@ impl Callers {
 
 impl World {
     /// The oracle for the Consul catalog, if this world has Consul clients.
-    pub(super) fn roll(&mut self) -> Option<&mut Roll> {
-        let callers = self.callers.as_mut().filter(|_| self.swarm.has_consuls)?;
-        Some(&mut callers.common.consul.roll)
+    pub(super) fn catalog_oracle(&mut self) -> Option<&mut CatalogOracle> {
+        let callers = self.callers.as_mut().filter(|_| self.swarm.has_consul_clients)?;
+        Some(&mut callers.shared.consul.catalog_oracle)
     }
 
-    /// Stops one server once `spent`, the time in the rest phase, exceeds `AWAY_AT`.
-    pub(super) fn lose_a_server(&mut self, spent: Nanos) {
-        let has_time = self.swarm.has_consuls && spent > AWAY_AT;
-        let Some(callers) = self.callers.as_mut().filter(|callers| has_time && !callers.has_lost_one) else {
+    /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds `OUTAGE_START`.
+    pub(super) fn stop_one_server(&mut self, elapsed: Nanos) {
+        let is_due = self.swarm.has_consul_clients && elapsed > OUTAGE_START;
+        let Some(callers) = self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage)
+        else {
             return;
         };
-        callers.has_lost_one = true;
-        let all = self.doors();
-        let is_whole = self.replicas().all(|(_, _, replica)| replica.log().first_unknown().is_none());
-        if is_whole && all.len() > 2 {
-            let (node, now) = (*self.dice.pick(&all), self.now);
+        callers.has_tried_outage = true;
+        let members = self.endpoints();
+        let is_intact = self.replicas().all(|(_, _, replica)| replica.log().first_unknown().is_none());
+        if is_intact && members.len() > 2 {
+            let (node, now) = (*self.fault_rng.pick(&members), self.now);
             self.callers.iter_mut().for_each(|callers| {
-                callers.whole_since.set(None);
-                callers.lost = Some((node, now));
+                callers.healthy_since.set(None);
+                callers.stopped_server = Some((node, now));
             });
             self.kill(node, false);
-            self.start_after(node, AWAY);
+            self.start_after(node, OUTAGE_DURATION);
         }
     }
 
     /// Checks the catalog's invariants after a node's turn.
-    pub(super) fn judge_catalog(&mut self, node: NodeId) {
+    pub(super) fn check_catalog(&mut self, node: NodeId) {
         let (now, phase) = (self.now, self.phase);
-        let whole = self.callers.as_ref().and_then(|callers| callers.whole_since.get());
-        let calm = whole.filter(|_| phase == Phase::Rest).map(|whole| whole.max(self.net.shaken_at));
-        let lost = self.callers.as_ref().and_then(|callers| callers.lost);
-        let lost = lost.filter(|(node, _)| self.machines[usize::from(node.0) - 1].process.is_none());
+        let healthy_since = self.callers.as_ref().and_then(|callers| callers.healthy_since.get());
+        let stable_since = healthy_since
+            .filter(|_| phase == Phase::Converging)
+            .map(|healthy_since| healthy_since.max(self.net.disturbed_at));
+        let stopped_server = self.callers.as_ref().and_then(|callers| callers.stopped_server);
+        let stopped_server =
+            stopped_server.filter(|(node, _)| self.machines[usize::from(node.0) - 1].process.is_none());
         let Some(process) =
-            self.machines[usize::from(node.0) - 1].process.as_ref().filter(|_| self.swarm.has_consuls)
+            self.machines[usize::from(node.0) - 1].process.as_ref().filter(|_| self.swarm.has_consul_clients)
         else {
             return;
         };
-        let leads = process.core.order.replica().leads();
-        let state = process.core.apply.machine().catalog(&[STATE]);
-        let Some(roll) = self.roll() else { return };
-        (roll.calm, roll.is_silent) = (calm, phase >= Phase::Rest);
-        roll.lost = lost.map(|(_, since)| since);
-        leads.into_iter().for_each(|epoch| roll.reigns(epoch, now));
-        if let Err(why) = roll.look(node, state, now) {
-            self.fail(why);
+        let leader_epoch = process.core.order.replica().leader_epoch();
+        let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
+        let Some(catalog_oracle) = self.catalog_oracle() else { return };
+        (catalog_oracle.stable_since, catalog_oracle.is_quiescing) =
+            (stable_since, phase >= Phase::Converging);
+        catalog_oracle.server_stopped_at = stopped_server.map(|(_, since)| since);
+        leader_epoch.into_iter().for_each(|epoch| catalog_oracle.on_leader(epoch, now));
+        if let Err(error) = catalog_oracle.check_state(node, state, now) {
+            self.fail(error);
         }
     }
 
     /// Passes the batches that the node has started to apply to the model.
-    pub(super) fn witness(&mut self, node: NodeId) {
+    pub(super) fn update_model(&mut self, node: NodeId) {
         let Some(callers) = &mut self.callers else { return };
         let Some(process) = &mut self.machines[usize::from(node.0) - 1].process else { return };
-        let seen = process.core.apply.take_witnessed();
-        let newest =
-            |callers: &Callers| (callers.common.judge.model.revision, callers.common.judge.tree.zxid);
-        let before = newest(callers);
-        let heard = seen.iter().try_for_each(|batch| callers.common.judge.hear(batch));
-        if newest(callers) > before {
+        let batches = process.core.apply.take_recorded_batches();
+        let latest =
+            |callers: &Callers| (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid);
+        let before = latest(callers);
+        let result = batches.iter().try_for_each(|batch| callers.shared.oracle.apply_batch(batch));
+        if latest(callers) > before {
             callers.changed_at = self.now;
         }
-        if let Err(why) = heard {
-            self.fail(why);
+        if let Err(error) = result {
+            self.fail(error);
         }
     }
 
-    pub(super) fn callers_unrest(&self) -> Option<String> {
+    pub(super) fn callers_busy_reason(&self) -> Option<String> {
         let callers = self.callers.as_ref()?;
-        if callers.whole_since.get().is_none() {
-            callers.whole_since.set(Some(self.now)); // `unrest` has already checked the members.
+        if callers.healthy_since.get().is_none() {
+            callers.healthy_since.set(Some(self.now)); // This function is called only once all members are healthy.
         }
-        let busy = callers.list.iter().find(|(_, seat)| seat.client.waits());
-        let busy = busy.map(|(at, _)| format!("client {at} waits for an answer"));
-        let busy = busy.or_else(|| callers.common.consul.roll.unrest());
-        // After `SOON`, an undelivered event counts as lost, and the run stops waiting for it.
-        let late = self.now.since(callers.changed_at) < SOON;
-        busy.or_else(|| {
-            callers.list.values().find_map(|seat| seat.client.lacks(&callers.common)).filter(|_| late)
+        let reason = callers.slots.iter().find(|(_, slot)| slot.client.is_waiting());
+        let reason = reason.map(|(client_id, _)| format!("client {client_id} waits for an answer"));
+        let reason = reason.or_else(|| callers.shared.consul.catalog_oracle.busy_reason());
+        // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting for it.
+        let is_in_grace_period = self.now.since(callers.changed_at) < EVENT_DELAY_MAX;
+        reason.or_else(|| {
+            callers
+                .slots
+                .values()
+                .find_map(|slot| slot.client.missed_event(&callers.shared))
+                .filter(|_| is_in_grace_period)
         })
     }
 
-    pub(super) fn judge_callers(&self) -> Verdict {
+    pub(super) fn check_callers(&self) -> Verdict {
         let Some(callers) = &self.callers else { return Ok(()) };
-        if let Some(lacks) = callers.list.values().find_map(|seat| seat.client.lacks(&callers.common)) {
-            return Err(format!("26: {lacks}"));
+        if let Some(missed_event) =
+            callers.slots.values().find_map(|slot| slot.client.missed_event(&callers.shared))
+        {
+            return Err(format!("26: {missed_event}"));
         }
         for machine in &self.machines {
             if let Some(process) = &machine.process {
                 let state = process.core.apply.machine();
-                callers.judge_state(machine.id, |query, out| state.read(RealmId::Kv as u8, query, out))?;
-                callers.judge_tree(machine.id, |query, out| state.read(RealmId::Tree as u8, query, out))?;
+                callers.check_keys(machine.id, |query, out| state.read(RealmId::Kv as u8, query, out))?;
+                callers.check_tree(machine.id, |query, out| state.read(RealmId::Tree as u8, query, out))?;
             }
         }
         Ok(())
     }
 
     /// Runs one step of a client.
-    pub(super) fn step_caller(&mut self, at: usize) {
+    pub(super) fn step_caller(&mut self, client_id: usize) {
         let Some(mut callers) = self.callers.take() else { return };
-        let (now, doors, phase) = (self.now, self.doors(), self.phase);
+        let (now, members, phase) = (self.now, self.endpoints(), self.phase);
         self.net.now = now;
-        let Callers { list, common, rest_us, .. } = &mut *callers;
-        let seat = list.get_mut(&at).expect("its own event");
-        let rng = &mut seat.client.line().rng;
-        let pause = Nanos(1_000 * rng.between(*rest_us / 2, *rest_us));
-        let (dials, leaves) = (rng.chance(0.3), phase == Phase::Storm && rng.chance(0.005));
-        let awake = rng.chance(0.1);
-        match seat.place {
-            Whereabouts::Out if dials => {
-                let to = *rng.pick(&doors);
-                seat.dials += 1;
-                seat.dialled_at = now;
-                seat.place = Whereabouts::Dialling(seat.dials);
-                self.say(|| format!("  caller {at} turns to node {to}"));
-                self.net.of(machine(at)).dial(seat.dials, address(to));
+        let Callers { slots, shared, think_time_us, .. } = &mut *callers;
+        let slot = slots.get_mut(&client_id).expect("its own event");
+        let rng = &mut slot.client.conn().rng;
+        let pause = Nanos(1_000 * rng.between(*think_time_us / 2, *think_time_us));
+        let (should_dial, should_disconnect) = (rng.chance(0.3), phase == Phase::Faults && rng.chance(0.005));
+        let is_sampled = rng.chance(0.1);
+        match slot.state {
+            DialState::Disconnected if should_dial => {
+                let target = *rng.pick(&members);
+                slot.dial_count += 1;
+                slot.dialled_at = now;
+                slot.state = DialState::Dialling(slot.dial_count);
+                self.log(|| format!("  caller {client_id} turns to node {target}"));
+                self.net.for_node(machine(client_id)).dial(slot.dial_count, address(target));
             }
-            Whereabouts::Dialling(_) if now.since(seat.dialled_at) > PATIENCE => {
-                seat.place = Whereabouts::Out
+            DialState::Dialling(_) if now.since(slot.dialled_at) > RESPONSE_TIMEOUT => {
+                slot.state = DialState::Disconnected
             }
-            Whereabouts::In(_)
-                if seat.client.waits() && now.since(seat.client.line().waits_since) > PATIENCE =>
+            DialState::Connected(_)
+                if slot.client.is_waiting()
+                    && now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT =>
             {
-                self.hang_up(seat, common);
+                self.disconnect_caller(slot, shared);
             }
-            Whereabouts::In(_) if leaves => self.hang_up(seat, common),
-            Whereabouts::In(_) if seat.client.line().open => {
+            DialState::Connected(_) if should_disconnect => self.disconnect_caller(slot, shared),
+            DialState::Connected(_) if slot.client.conn().is_ready => {
                 // Clients slow down once the run has enough responses.
-                let eager = phase < Phase::Rest && (common.tally.replies < ENOUGH || awake);
-                let out = seat.client.talk(now, common, eager);
-                seat.outbox.extend_from_slice(&out);
-                self.push_caller(seat);
+                let is_active =
+                    phase < Phase::Converging && (shared.stats.replies < REPLY_TARGET || is_sampled);
+                let out = slot.client.next_requests(now, shared, is_active);
+                slot.outbox.extend_from_slice(&out);
+                self.flush_caller(slot);
             }
             _ => {}
         }
         self.callers = Some(callers);
-        self.schedule(pause, Event::Caller(at));
+        self.schedule(pause, Event::Caller(client_id));
     }
 
-    fn push_caller(&mut self, seat: &mut Seat) {
-        if let Whereabouts::In(conn) = seat.place
-            && !seat.sending
-            && !seat.outbox.is_empty()
+    fn flush_caller(&mut self, slot: &mut ClientSlot) {
+        if let DialState::Connected(conn) = slot.state
+            && !slot.is_sending
+            && !slot.outbox.is_empty()
         {
-            seat.sending = true;
-            self.net.of(machine(seat.client.line().at)).send(conn, std::mem::take(&mut seat.outbox));
+            slot.is_sending = true;
+            self.net
+                .for_node(machine(slot.client.conn().client_id))
+                .send(conn, std::mem::take(&mut slot.outbox));
         }
     }
 
-    fn hang_up(&mut self, seat: &mut Seat, common: &mut Common) {
-        if let Whereabouts::In(conn) = seat.place {
-            self.net.of(machine(seat.client.line().at)).close(conn);
+    fn disconnect_caller(&mut self, slot: &mut ClientSlot, shared: &mut SharedState) {
+        if let DialState::Connected(conn) = slot.state {
+            self.net.for_node(machine(slot.client.conn().client_id)).close(conn);
         }
-        seat.leave(common);
+        slot.reset(shared);
     }
 
     /// Delivers a network event to a client.
-    pub(super) fn tell_caller(&mut self, at: usize, news: NetNews) {
+    pub(super) fn deliver_to_caller(&mut self, client_id: usize, event: OwnedNetEvent) {
         let Some(mut callers) = self.callers.take() else { return };
         let now = self.now;
         self.net.now = now;
-        let Callers { list, common, .. } = &mut *callers;
-        let seat = list.get_mut(&at).expect("its own machine");
-        match news {
-            NetNews::Dialled { token, conn } if seat.place == Whereabouts::Dialling(token) => {
-                seat.place = Whereabouts::In(conn);
-                seat.outbox = seat.client.connect(now, common);
-                self.push_caller(seat);
+        let Callers { slots, shared, .. } = &mut *callers;
+        let slot = slots.get_mut(&client_id).expect("its own machine");
+        match event {
+            OwnedNetEvent::Dialled { token, conn } if slot.state == DialState::Dialling(token) => {
+                slot.state = DialState::Connected(conn);
+                slot.outbox = slot.client.connect(now, shared);
+                self.flush_caller(slot);
             }
-            NetNews::Dialled { conn, .. } => self.net.of(machine(at)).close(conn),
-            NetNews::DialFailed { token, .. } if seat.place == Whereabouts::Dialling(token) => {
-                seat.place = Whereabouts::Out
+            OwnedNetEvent::Dialled { conn, .. } => self.net.for_node(machine(client_id)).close(conn),
+            OwnedNetEvent::DialFailed { token, .. } if slot.state == DialState::Dialling(token) => {
+                slot.state = DialState::Disconnected
             }
-            NetNews::Sent { conn, .. } if seat.place == Whereabouts::In(conn) => {
-                seat.sending = false;
-                self.push_caller(seat);
+            OwnedNetEvent::Sent { conn, .. } if slot.state == DialState::Connected(conn) => {
+                slot.is_sending = false;
+                self.flush_caller(slot);
             }
-            NetNews::Bytes { conn, bytes } if seat.place == Whereabouts::In(conn) => {
-                match seat.client.hear(now, &bytes, common) {
-                    Ok(out) => seat.outbox.extend_from_slice(&out),
-                    Err(why) => self.fail(why),
+            OwnedNetEvent::Bytes { conn, bytes } if slot.state == DialState::Connected(conn) => {
+                match slot.client.receive(now, &bytes, shared) {
+                    Ok(out) => slot.outbox.extend_from_slice(&out),
+                    Err(error) => self.fail(error),
                 }
-                if seat.client.line().is_off {
-                    self.hang_up(seat, common);
+                if slot.client.conn().should_close {
+                    self.disconnect_caller(slot, shared);
                 } else {
-                    self.push_caller(seat);
+                    self.flush_caller(slot);
                 }
             }
-            NetNews::Ended { conn, .. } if seat.place == Whereabouts::In(conn) => {
-                self.say(|| format!("  caller {at} is cut off"));
-                seat.leave(common);
+            OwnedNetEvent::Closed { conn, .. } if slot.state == DialState::Connected(conn) => {
+                self.log(|| format!("  caller {client_id} is cut off"));
+                slot.reset(shared);
             }
             _ => {}
         }
@@ -450,10 +473,10 @@ impl World {
     }
 }
 
-impl Seat {
-    fn leave(&mut self, common: &mut Common) {
-        self.place = Whereabouts::Out;
-        (self.sending, self.outbox) = (false, Vec::new());
-        self.client.disconnected(common);
+impl ClientSlot {
+    fn reset(&mut self, shared: &mut SharedState) {
+        self.state = DialState::Disconnected;
+        (self.is_sending, self.outbox) = (false, Vec::new());
+        self.client.on_disconnect(shared);
     }
 }

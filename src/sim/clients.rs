@@ -2,40 +2,40 @@
 //! response counts as an unknown outcome, never as a failure.
 //!
 //! These clients use no door. Virtual edges stamp their commands with an origin and a sequence number and put them directly into
-//! a node's lanes. When a node dies, the outcomes of its pending requests become unknown.
+//! a node's channels. When a node dies, the outcomes of its pending requests become unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
-use quorate_checker::{Ask, Operation, Reply};
+use quorate_checker::{Operation, RegisterOp, Reply};
 
 /// A request from a client to a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     pub client: usize,
     /// Distinguishes a late response to an abandoned request from the response to the current one.
-    pub ticket: u64,
+    pub request_id: u64,
     pub node: NodeId,
     pub register: u32,
-    pub ask: Ask,
+    pub op: RegisterOp,
     /// Reads the node's own state, which may be stale.
-    pub local: bool,
+    pub is_local: bool,
     /// The write's number in the client's session, used to detect retries. 0 if the request is never retried.
-    pub number: u64,
+    pub sequence: u64,
 }
 
 /// Identifies a client and one of its requests.
 #[derive(Clone, Copy, Debug)]
-pub struct Ticket {
+pub struct RequestRef {
     pub client: usize,
-    pub ticket: u64,
+    pub request_id: u64,
 }
 
 /// A local read and its result. It need not be linearizable, but must not be older than the same process's previous read.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalRead {
     pub node: NodeId,
-    pub life: u64,
+    pub boot: u64,
     pub register: u32,
     pub value: u64,
     pub revision: u64,
@@ -47,10 +47,10 @@ enum State {
     Waiting {
         operation: Option<usize>,
         request: Request,
-        until: Nanos,
+        deadline: Nanos,
     },
     /// The outcome is unknown. The client will retry the request on a randomly chosen node.
-    Again {
+    Retrying {
         operation: Option<usize>,
         request: Request,
     },
@@ -61,219 +61,237 @@ struct Client {
     /// The target of the next request. The client keeps using a node as long as it responds.
     node: NodeId,
     /// The number of the client's last write.
-    number: u64,
+    sequence: u64,
 }
 
 /// How clients behave in one world.
 #[derive(Clone, Debug)]
-pub struct Manners {
+pub struct ClientOptions {
     pub count: usize,
     pub registers: u32,
-    pub reads: f64,
-    pub swaps: f64,
-    pub local: f64,
+    pub read_chance: f64,
+    pub swap_chance: f64,
+    pub local_read_chance: f64,
     /// The longest pause between operations.
-    pub rest_us: u64,
+    pub think_time_us: u64,
     pub timeout: Nanos,
     /// Probability that a write with an unknown outcome is retried. If above 0, writes carry their client's session.
-    pub resends: f64,
+    pub retry_chance: f64,
 }
 
 pub struct Clients {
-    list: Vec<Client>,
-    pub manners: Manners,
+    clients: Vec<Client>,
+    pub options: ClientOptions,
     rng: Rng,
     next_value: u64,
-    tickets: u64,
+    last_request_id: u64,
     /// Operations that were sent more than once.
-    again: BTreeSet<usize>,
+    retried_ops: BTreeSet<usize>,
     /// The values of rejected writes.
-    refused: BTreeSet<u64>,
+    rejected_values: BTreeSet<u64>,
     /// The last value that any client saw in each register. Swaps expect this value, so that some of them succeed.
-    seen: Vec<u64>,
+    seen_values: Vec<u64>,
     pub history: Vec<Operation>,
-    pub locals: Vec<LocalRead>,
-    /// Operations answered.
+    pub local_reads: Vec<LocalRead>,
+    /// The number of operations that received a response.
     pub acked: u64,
     pub unknown: u64,
-    /// Writes retried.
-    pub resent: u64,
+    /// The number of write retries.
+    pub retries: u64,
 }
 
 impl Clients {
-    pub fn new(mut rng: Rng, manners: Manners, nodes: &[NodeId]) -> Clients {
-        let list = (0..manners.count)
-            .map(|_| Client { state: State::Idle, node: *rng.pick(nodes), number: 0 })
+    pub fn new(mut rng: Rng, options: ClientOptions, nodes: &[NodeId]) -> Clients {
+        let clients = (0..options.count)
+            .map(|_| Client { state: State::Idle, node: *rng.pick(nodes), sequence: 0 })
             .collect();
         Clients {
-            list,
-            again: BTreeSet::new(),
-            refused: BTreeSet::new(),
-            seen: vec![0; manners.registers as usize],
-            manners,
+            clients,
+            retried_ops: BTreeSet::new(),
+            rejected_values: BTreeSet::new(),
+            seen_values: vec![0; options.registers as usize],
+            options,
             rng,
             next_value: 0,
-            tickets: 0,
+            last_request_id: 0,
             history: Vec::new(),
-            locals: Vec::new(),
+            local_reads: Vec::new(),
             acked: 0,
             unknown: 0,
-            resent: 0,
+            retries: 0,
         }
     }
 
     pub fn len(&self) -> usize {
-        self.list.len()
+        self.clients.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.list.is_empty()
+        self.clients.is_empty()
     }
 
     /// Runs one step of a client, which sends a request, keeps waiting or times out. Returns the request, if any, and the time of
     /// the next step.
     pub fn step(&mut self, now: Nanos, client: usize, nodes: &[NodeId]) -> (Option<Request>, Nanos) {
-        let rest = Nanos(1_000 * self.rng.between(1, self.manners.rest_us.max(1)));
-        if let State::Waiting { until, .. } = self.list[client].state {
-            if now < until {
-                return (None, until);
+        let think_time = Nanos(1_000 * self.rng.between(1, self.options.think_time_us.max(1)));
+        if let State::Waiting { deadline, .. } = self.clients[client].state {
+            if now < deadline {
+                return (None, deadline);
             }
-            self.give_up(client, nodes);
-            return (None, now.plus(rest));
+            self.abandon_request(client, nodes);
+            return (None, now.plus(think_time));
         }
-        if let State::Again { operation, request } = self.list[client].state {
-            self.tickets += 1;
-            self.resent += 1;
-            let request = Request { ticket: self.tickets, node: self.list[client].node, ..request };
-            let until = now.plus(self.manners.timeout);
-            self.list[client].state = State::Waiting { operation, request, until };
-            return (Some(request), until);
+        if let State::Retrying { operation, request } = self.clients[client].state {
+            self.last_request_id += 1;
+            self.retries += 1;
+            let request =
+                Request { request_id: self.last_request_id, node: self.clients[client].node, ..request };
+            let deadline = now.plus(self.options.timeout);
+            self.clients[client].state = State::Waiting { operation, request, deadline };
+            return (Some(request), deadline);
         }
-        let request = self.think(client);
-        let operation = (!request.local).then(|| {
+        let request = self.random_request(client);
+        let operation = (!request.is_local).then(|| {
             self.history.push(Operation {
                 client: client as u32,
                 register: request.register,
-                ask: request.ask,
+                request: request.op,
                 start: now.0,
                 end: None,
                 reply: None,
             });
             self.history.len() - 1
         });
-        let until = now.plus(self.manners.timeout);
-        self.list[client].state = State::Waiting { operation, request, until };
-        (Some(request), until)
+        let deadline = now.plus(self.options.timeout);
+        self.clients[client].state = State::Waiting { operation, request, deadline };
+        (Some(request), deadline)
     }
 
-    fn think(&mut self, client: usize) -> Request {
-        let register = self.rng.below(u64::from(self.manners.registers)) as u32;
-        self.tickets += 1;
-        let ticket = self.tickets;
-        let node = self.list[client].node;
-        if self.rng.chance(self.manners.reads) {
-            let local = self.rng.chance(self.manners.local);
-            return Request { client, ticket, node, register, ask: Ask::Read, local, number: 0 };
+    fn random_request(&mut self, client: usize) -> Request {
+        let register = self.rng.below(u64::from(self.options.registers)) as u32;
+        self.last_request_id += 1;
+        let request_id = self.last_request_id;
+        let node = self.clients[client].node;
+        if self.rng.chance(self.options.read_chance) {
+            let is_local = self.rng.chance(self.options.local_read_chance);
+            return Request {
+                client,
+                request_id,
+                node,
+                register,
+                op: RegisterOp::Read,
+                is_local,
+                sequence: 0,
+            };
         }
         self.next_value += 1;
         let to = self.next_value;
-        let ask = match self.rng.chance(self.manners.swaps) {
-            true => Ask::Swap { from: self.seen[register as usize], to },
-            false => Ask::Write(to),
+        let op = match self.rng.chance(self.options.swap_chance) {
+            true => RegisterOp::CompareAndSwap { from: self.seen_values[register as usize], to },
+            false => RegisterOp::Write(to),
         };
-        let number = match self.manners.resends > 0.0 {
-            true => self.list[client].number + 1,
+        let sequence = match self.options.retry_chance > 0.0 {
+            true => self.clients[client].sequence + 1,
             false => 0,
         };
-        self.list[client].number = number;
-        Request { client, ticket, node, register, ask, local: false, number }
+        self.clients[client].sequence = sequence;
+        Request { client, request_id, node, register, op, is_local: false, sequence }
     }
 
     /// Stops waiting for a response. The client either retries, or leaves the operation in the history without an end.
-    fn give_up(&mut self, client: usize, nodes: &[NodeId]) {
-        let State::Waiting { operation, request, .. } = self.list[client].state else { return };
-        self.leave(client, nodes);
-        if request.number > 0 && self.rng.chance(self.manners.resends) {
-            self.again.extend(operation);
-            self.list[client].state = State::Again { operation, request };
+    fn abandon_request(&mut self, client: usize, nodes: &[NodeId]) {
+        let State::Waiting { operation, request, .. } = self.clients[client].state else { return };
+        self.switch_node(client, nodes);
+        if request.sequence > 0 && self.rng.chance(self.options.retry_chance) {
+            self.retried_ops.extend(operation);
+            self.clients[client].state = State::Retrying { operation, request };
         } else {
             self.unknown += u64::from(operation.is_some());
         }
     }
 
-    fn leave(&mut self, client: usize, nodes: &[NodeId]) {
-        self.list[client].state = State::Idle;
-        self.list[client].node = *self.rng.pick(nodes);
+    fn switch_node(&mut self, client: usize, nodes: &[NodeId]) {
+        self.clients[client].state = State::Idle;
+        self.clients[client].node = *self.rng.pick(nodes);
     }
 
     /// Records a response: the register's previous value and the new revision. Returns false if the client no longer waits for
     /// it.
-    pub fn on_reply(&mut self, now: Nanos, at: Ticket, life: u64, before: u64, revision: u64) -> bool {
-        let State::Waiting { operation, request, .. } = self.list[at.client].state else { return false };
-        if request.ticket != at.ticket {
+    pub fn on_reply(
+        &mut self,
+        now: Nanos,
+        target: RequestRef,
+        boot: u64,
+        previous: u64,
+        revision: u64,
+    ) -> bool {
+        let State::Waiting { operation, request, .. } = self.clients[target.client].state else {
+            return false;
+        };
+        if request.request_id != target.request_id {
             return false;
         }
-        self.list[at.client].state = State::Idle;
-        self.seen[request.register as usize] = match request.ask {
-            Ask::Write(to) => to,
-            Ask::Swap { from, to } if from == before => to,
-            _ => before,
+        self.clients[target.client].state = State::Idle;
+        self.seen_values[request.register as usize] = match request.op {
+            RegisterOp::Write(to) => to,
+            RegisterOp::CompareAndSwap { from, to } if from == previous => to,
+            _ => previous,
         };
         match operation {
             Some(operation) => {
                 self.history[operation].end = Some(now.0);
-                self.history[operation].reply = Some(Reply { before: Some(before), revision });
+                self.history[operation].reply = Some(Reply { previous: Some(previous), revision });
                 self.acked += 1;
             }
             None => {
-                let (node, register, value) = (request.node, request.register, before);
-                self.locals.push(LocalRead { node, life, register, value, revision });
+                let (node, register, value) = (request.node, request.register, previous);
+                self.local_reads.push(LocalRead { node, boot, register, value, revision });
             }
         }
         true
     }
 
-    /// Records that a write was rejected for good because no majority has disk space. Returns false if the client no longer waits
-    /// for it.
-    pub fn on_full(&mut self, at: Ticket) -> bool {
-        let State::Waiting { request, .. } = self.list[at.client].state else { return false };
-        if request.ticket != at.ticket {
+    /// Records that a write was definitively rejected because no majority has disk space. Returns false if the client no longer
+    /// waits for it.
+    pub fn on_disk_full(&mut self, target: RequestRef) -> bool {
+        let State::Waiting { request, .. } = self.clients[target.client].state else { return false };
+        if request.request_id != target.request_id {
             return false;
         }
-        if let Ask::Write(to) | Ask::Swap { to, .. } = request.ask {
-            self.refused.insert(to);
+        if let RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } = request.op {
+            self.rejected_values.insert(to);
         }
-        self.list[at.client].state = State::Idle;
+        self.clients[target.client].state = State::Idle;
         true
     }
 
     /// Checks that no client has read the value of a rejected write.
-    pub fn judge_refused(&self) -> Result<(), String> {
-        let seen = self.history.iter().filter_map(|op| op.reply?.before);
-        let seen = seen.chain(self.locals.iter().map(|read| read.value));
-        match seen.into_iter().find(|value| self.refused.contains(value)) {
+    pub fn check_rejected_writes(&self) -> Result<(), String> {
+        let seen_values = self.history.iter().filter_map(|op| op.reply?.previous);
+        let seen_values = seen_values.chain(self.local_reads.iter().map(|read| read.value));
+        match seen_values.into_iter().find(|value| self.rejected_values.contains(value)) {
             Some(value) => Err(format!("value {value} was refused for want of disk space, and is read")),
             None => Ok(()),
         }
     }
 
-    /// Handles a request that the node accepted but will never answer. Returns true if the client was waiting for it.
-    pub fn on_unknown(&mut self, at: Ticket, nodes: &[NodeId]) -> bool {
-        if !self.waits_for(at) {
+    /// Handles a request that the node accepted but will never respond to. Returns true if the client was waiting for it.
+    pub fn on_unknown(&mut self, target: RequestRef, nodes: &[NodeId]) -> bool {
+        if !self.is_waiting_for(target) {
             return false;
         }
-        self.give_up(at.client, nodes);
+        self.abandon_request(target.client, nodes);
         true
     }
 
     /// Handles a request that the node did not accept, and that therefore had no effect.
-    pub fn on_refused(&mut self, client: usize, nodes: &[NodeId]) {
-        let State::Waiting { operation, request, .. } = self.list[client].state else { return };
-        self.leave(client, nodes);
+    pub fn on_rejected(&mut self, client: usize, nodes: &[NodeId]) {
+        let State::Waiting { operation, request, .. } = self.clients[client].state else { return };
+        self.switch_node(client, nodes);
         match operation {
             // This was a retry, and the outcome of the earlier attempt is still unknown.
-            Some(operation) if self.again.contains(&operation) => {
-                self.list[client].state = State::Again { operation: Some(operation), request };
+            Some(operation) if self.retried_ops.contains(&operation) => {
+                self.clients[client].state = State::Retrying { operation: Some(operation), request };
             }
             Some(operation) => {
                 assert_eq!(operation + 1, self.history.len(), "refused at once, or not at all");
@@ -284,40 +302,40 @@ impl Clients {
     }
 
     /// Whether the client still waits for this request.
-    pub fn waits_for(&self, at: Ticket) -> bool {
-        matches!(self.list[at.client].state, State::Waiting { request, .. } if request.ticket == at.ticket)
+    pub fn is_waiting_for(&self, target: RequestRef) -> bool {
+        matches!(self.clients[target.client].state, State::Waiting { request, .. } if request.request_id == target.request_id)
     }
 
     /// Whether this client has a pending operation.
-    pub fn waits(&self, client: usize) -> bool {
-        !matches!(self.list[client].state, State::Idle)
+    pub fn is_waiting(&self, client: usize) -> bool {
+        !matches!(self.clients[client].state, State::Idle)
     }
 
     /// Checks that local reads return written values, and that their revisions never decrease within one process.
-    pub fn judge_locals(&self) -> Result<(), String> {
-        let mut last: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
+    pub fn check_local_reads(&self) -> Result<(), String> {
+        let mut last_revisions: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         let writes: BTreeMap<u64, &Operation> = self
             .history
             .iter()
-            .filter_map(|op| match op.ask {
-                Ask::Write(to) | Ask::Swap { to, .. } => Some((to, op)),
-                Ask::Read => None,
+            .filter_map(|op| match op.request {
+                RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } => Some((to, op)),
+                RegisterOp::Read => None,
             })
             .collect();
-        for read in &self.locals {
-            let before = last.entry((read.node, read.life)).or_default();
-            if read.revision < *before {
-                return Err(format!("a local read went back in time: revision {before}, then {read:?}"));
+        for read in &self.local_reads {
+            let previous = last_revisions.entry((read.node, read.boot)).or_default();
+            if read.revision < *previous {
+                return Err(format!("a local read went back in time: revision {previous}, then {read:?}"));
             }
-            *before = read.revision;
+            *previous = read.revision;
             if read.value == 0 {
                 continue;
             }
             let Some(write) = writes.get(&read.value) else {
                 return Err(format!("a local read shows an unwritten value: {read:?}"));
             };
-            let ahead = write.reply.is_some_and(|reply| reply.revision > read.revision);
-            if write.register != read.register || ahead {
+            let is_future_write = write.reply.is_some_and(|reply| reply.revision > read.revision);
+            if write.register != read.register || is_future_write {
                 return Err(format!(
                     "a local read shows another register or a later write: {read:?}, {write:?}"
                 ));
@@ -329,22 +347,22 @@ impl Clients {
 
 /// The pending requests of one virtual edge in one process.
 #[derive(Debug)]
-pub struct UnderWay {
+pub struct InFlight {
     pub origin: Origin,
-    pub lane: u8,
-    /// Sequence of the next command.
-    pub next: u64,
-    pub commands: BTreeMap<u64, Ticket>,
-    pub reads: BTreeMap<u64, Ticket>,
+    pub edge_id: u8,
+    /// The sequence number of the next command.
+    pub next_sequence: u64,
+    pub commands: BTreeMap<u64, RequestRef>,
+    pub reads: BTreeMap<u64, RequestRef>,
     pub next_tag: u64,
 }
 
-impl UnderWay {
-    pub fn new(node: NodeId, lane: u8, life: BootCount) -> UnderWay {
-        UnderWay {
-            origin: Origin::new(node, lane, life),
-            lane,
-            next: 1,
+impl InFlight {
+    pub fn new(node: NodeId, edge_id: u8, boot: BootCount) -> InFlight {
+        InFlight {
+            origin: Origin::new(node, edge_id, boot),
+            edge_id,
+            next_sequence: 1,
             commands: BTreeMap::new(),
             reads: BTreeMap::new(),
             next_tag: 1,
@@ -352,7 +370,7 @@ impl UnderWay {
     }
 
     /// All pending requests. They get no response if the process dies.
-    pub fn orphans(&self) -> Vec<Ticket> {
+    pub fn pending_requests(&self) -> Vec<RequestRef> {
         self.commands.values().chain(self.reads.values()).copied().collect()
     }
 }

@@ -1,14 +1,14 @@
-//! Draws the faults of one world, and their rates, from the seed.
+//! Derives the faults of one world, and their rates, from the seed.
 //!
 //! Some bugs appear only when other faults are absent, so each seed enables a random subset of the faults (swarm testing).
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
 use quorate_pipeline::checkpoints::CheckpointLimits;
-use quorate_realms::machine::{CHECKPOINT_LEVEL, FEATURE};
+use quorate_realms::machine::{CHECKPOINT_LEVEL, FEATURE_LEVEL};
 
-use crate::disk::Habits;
-use crate::net::Weather;
+use crate::disk::DiskOptions;
+use crate::net::NetOptions;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident,)*) => {
@@ -27,7 +27,7 @@ macro_rules! kinds {
 kinds! {
     /// A process dies. Its machine and page cache survive.
     Crash,
-    /// A machine loses power: writes in flight vanish, land or tear.
+    /// A machine loses power. Each write in flight is lost, completed or torn.
     PowerLoss,
     /// All machines lose power at once.
     CrashAll,
@@ -55,9 +55,9 @@ kinds! {
     /// The leader's connections are reset while it keeps running.
     CloseLeaderLinks,
     /// Like `CloseLeaderLinks`, and new connections are refused. The leader appears dead but keeps running.
-    Reject,
+    RefuseConnections,
     /// All connections are reset several times, which forces retransmissions.
-    Storm,
+    ResetStorm,
     /// A stored bit flips in a header, a body, padding, a superblock copy or a snapshot.
     Rot,
     /// A sector at rest becomes unreadable.
@@ -68,7 +68,7 @@ kinds! {
     DeadDisk,
     /// A disk is full for a while.
     FullDisk,
-    /// A disk is a hundred times slower for a while, or for the whole storm.
+    /// A disk is a hundred times slower for a while, or until the fault phase ends.
     SlowDisk,
     /// A wall clock jumps by up to ten years.
     WallJump,
@@ -91,19 +91,19 @@ kinds! {
     LoneTail,
     /// Both body and frame are corrupted in a batch that the superblock records as durable.
     RotBoth,
-    /// A fault hits the next node that reaches a chosen `Moment`, such as truncating its log or winning an election.
-    AtMoment,
+    /// A fault hits the next node that reaches a chosen `Trigger`, such as truncating its log or winning an election.
+    AtTrigger,
     /// A fault hits each of the next few leaders right after its election.
-    ShortReigns,
+    ShortEpochs,
     /// The leader is partitioned with its clients, and its disk stalls. It rejoins with unreplicated writes in flight.
     LongTail,
     /// The leader starts a transfer and is partitioned before it learns the result. For a while, two leaders have clients.
-    TwoReigns,
+    TwoLeaders,
     /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the leader's
     /// lease, and the leader is partitioned.
-    Forgetful,
+    ForgottenLease,
     /// A follower is isolated and its messages are delayed. They reach the leader in a later epoch.
-    LateWords,
+    LateMessages,
     /// The leader is partitioned with its clients. Half of its disk writes stay in flight until a new leader has truncated those
     /// batches and sent their replacements.
     LateWrite,
@@ -111,205 +111,206 @@ kinds! {
 
 /// The faults and parameters of one world.
 #[derive(Clone, Debug)]
-pub struct Swarm {
+pub struct SwarmConfig {
     pub voters: u8,
-    pub kinds: Vec<Fault>,
+    pub enabled_faults: Vec<Fault>,
     /// Mean time between two faults.
-    pub calm_us: u64,
+    pub fault_interval_us: u64,
     pub params: Params,
-    pub habits: Habits,
-    pub weather: Weather,
+    pub disk_options: DiskOptions,
+    pub net_options: NetOptions,
     pub heartbeat_ms: u64,
-    pub patience_ms: u64,
+    pub election_timeout_ms: u64,
     /// The leader serves reads under a lease.
     pub lease: bool,
     pub batch_bytes: usize,
-    pub in_flight: u64,
+    pub in_flight_max: u64,
     pub snapshot_bytes: u64,
-    pub keep: u64,
-    pub lanes: u8,
+    pub retained_batches: u64,
+    pub edges: u8,
     /// Nodes may restart with a newer build, or with the older one until the cluster raises its feature level.
     pub upgrades: bool,
     /// The newest feature level of the build that all nodes have at first. The newer build has one more.
-    pub level: u16,
+    pub feature_level: u16,
     pub checkpoints: CheckpointLimits,
-    /// The node that may lose its whole disk. It belongs to every region's minority.
-    pub cursed: Option<NodeId>,
+    /// The only node that may lose its whole disk. In every region of the fault atlas, it is among the nodes that may be damaged.
+    pub wipeable_node: Option<NodeId>,
     /// The number of faults to inject before healing starts.
-    pub faults: u64,
+    pub fault_count: u64,
     /// At the end, a disk is restored from an old copy.
-    pub puts_back: bool,
+    pub restores_old_disk: bool,
     /// At the very end every copy of one batch is damaged.
-    pub is_doomed: bool,
-    /// Non-members impersonate members. The configuration must then name each member's disk, or any disk would be accepted.
-    pub has_strangers: bool,
-    /// Members prove to each other that they have the cluster's secret.
+    pub loses_all_copies: bool,
+    /// Non-members impersonate members. The configuration must then record each member's incarnation, or any disk would be
+    /// accepted.
+    pub has_outsiders: bool,
+    /// Members authenticate each other with the cluster secret.
     pub has_secret: bool,
-    /// There are ZooKeeper clients besides the native ones, and quotas are enforced.
-    pub has_keepers: bool,
-    /// There are clients of the etcd door.
-    pub has_etcds: bool,
-    /// There are clients of the Consul door.
-    pub has_consuls: bool,
-    /// The nodes have Consul's DNS door.
+    /// The world has ZooKeeper clients in addition to native clients, and quotas are enforced.
+    pub has_zk_clients: bool,
+    pub has_etcd_clients: bool,
+    pub has_consul_clients: bool,
+    /// The nodes serve Consul's DNS interface.
     pub has_dns: bool,
     /// Cores per machine. With three or more, a node has several threads.
     pub cores: usize,
 }
 
-/// All worlds with these seeds have no memory for their state. Of the others, about half have none.
-pub const STARVED: std::ops::Range<u64> = 60_000_000..70_000_000;
+/// Seeds that always set the state's memory budget to zero. About half of the other seeds also do.
+pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
 
-impl Swarm {
-    /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the storm.
-    fn crowd(mut self, rng: &mut Rng) -> Swarm {
+impl SwarmConfig {
+    /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the fault phase.
+    fn maybe_shrink_disks(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(0.1) {
             self.params.segments_max = rng.between(6, 16) as u32;
-            let log = self.params.log_bytes() + quorate_journal::superblock::FILE_BYTES;
-            self.habits.capacity = Some(log + (rng.between(2, 40) << 12));
+            let log_bytes = self.params.log_bytes() + quorate_journal::superblock::FILE_BYTES;
+            self.disk_options.capacity = Some(log_bytes + (rng.between(2, 40) << 12));
         }
         self
     }
 
-    pub fn draw(rng: &mut Rng) -> Swarm {
-        let mut apart = Rng::new(rng.clone().next_u64() ^ 0xd15c);
-        Swarm::draw_all(rng).crowd(&mut apart).draw_checkpoints(&mut apart)
+    pub fn random(rng: &mut Rng) -> SwarmConfig {
+        let mut side_rng = Rng::new(rng.clone().next_u64() ^ 0xd15c);
+        SwarmConfig::random_base(rng).maybe_shrink_disks(&mut side_rng).randomize_checkpoints(&mut side_rng)
     }
 
-    /// Some worlds begin without checkpoints, and only those with upgrades get them later. In most worlds every state counts as
-    /// large, so that checkpoints are frequent and starts leave leaves on disk.
-    fn draw_checkpoints(mut self, rng: &mut Rng) -> Swarm {
+    /// Chooses the initial feature level and the checkpoint limits. Some worlds start below `CHECKPOINT_LEVEL` and reach it only
+    /// through an upgrade. In most worlds any state counts as large, so checkpoints are frequent and nodes load leaves lazily at
+    /// startup.
+    fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(if self.upgrades { 0.5 } else { 0.1 }) {
-            self.level = CHECKPOINT_LEVEL - 1;
+            self.feature_level = CHECKPOINT_LEVEL - 1;
         } else if self.upgrades && rng.clone().next_u64().is_multiple_of(2) {
-            self.level = FEATURE - 1;
+            self.feature_level = FEATURE_LEVEL - 1;
         }
         if rng.chance(0.75) {
             let (leaves, allowance) = (rng.between(4, 40), 1 << rng.between(14, 18));
             self.checkpoints = CheckpointLimits {
-                large: 0,
-                leaves,
+                large_state_bytes: 0,
+                dirty_leaves_max: leaves,
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
-                allowance,
-                fill_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
+                log_allowance_bytes: allowance,
+                preload_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
                 scrub_period: Nanos::from_millis(*rng.pick(&[300, 3_000, 600_000])),
-                mend_patience: Nanos::from_millis(*rng.pick(&[100, 1_000])),
+                repair_timeout: Nanos::from_millis(*rng.pick(&[100, 1_000])),
                 ..CheckpointLimits::default()
             };
-            self.checkpoints.changed_max = 1 << rng.between(11, 17);
+            self.checkpoints.dirty_bytes_max = 1 << rng.between(11, 17);
             if rng.chance(0.7) {
-                self.starve();
+                self.zero_memory_budget();
             }
         }
         self
     }
 
-    /// Leaves no memory for the state: each leaf is evicted as soon as it may be.
-    pub fn starve(&mut self) {
+    /// Sets the state's memory budget to zero, so that each leaf is evicted as early as possible.
+    pub fn zero_memory_budget(&mut self) {
         let limits = &mut self.checkpoints;
-        (limits.memory, limits.used, limits.changed_max) = (0, || 1, limits.changed_max.min(64 << 10));
+        (limits.memory_budget, limits.memory_used, limits.dirty_bytes_max) =
+            (0, || 1, limits.dirty_bytes_max.min(64 << 10));
     }
 
-    fn draw_all(rng: &mut Rng) -> Swarm {
+    fn random_base(rng: &mut Rng) -> SwarmConfig {
         let voters = *rng.pick(&[1, 3, 3, 3, 5, 5]);
-        let share = 0.15 + 0.5 * rng.unit();
-        // Some choices use a separate generator, so that they do not change the other draws of existing seeds.
-        let mut apart = rng.clone();
-        let has = |&kind: &Fault| match kind {
-            Fault::RotSnapshot | Fault::LoneTail | Fault::LateWrite => apart.chance(0.2),
-            _ => rng.chance(share),
+        let enabled_ratio = 0.15 + 0.5 * rng.next_f64();
+        // Some choices use a separate generator, so that they do not shift the random sequence of existing seeds.
+        let mut side_rng = rng.clone();
+        let is_enabled = |&kind: &Fault| match kind {
+            Fault::RotSnapshot | Fault::LoneTail | Fault::LateWrite => side_rng.chance(0.2),
+            _ => rng.chance(enabled_ratio),
         };
-        let mut kinds: Vec<Fault> = Fault::ALL.iter().copied().filter(has).collect();
-        // Every world has a crash.
-        if !kinds.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
-            kinds.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
+        let mut enabled_faults: Vec<Fault> = Fault::ALL.iter().copied().filter(is_enabled).collect();
+        // Enable at least one kind of crash in every world.
+        if !enabled_faults.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
+            enabled_faults.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
         }
-        let cursed = kinds.contains(&Fault::Wipe) && voters > 1;
-        let cursed = cursed.then(|| NodeId(rng.between(1, u64::from(voters)) as u8));
-        kinds.retain(|&kind| cursed.is_some() || kind != Fault::Wipe);
+        let wipeable_node = enabled_faults.contains(&Fault::Wipe) && voters > 1;
+        let wipeable_node = wipeable_node.then(|| NodeId(rng.between(1, u64::from(voters)) as u8));
+        enabled_faults.retain(|&kind| wipeable_node.is_some() || kind != Fault::Wipe);
         if voters == 1 {
-            kinds.retain(|kind| {
+            enabled_faults.retain(|kind| {
                 !matches!(
                     kind,
                     Fault::Members
-                        | Fault::TwoReigns
-                        | Fault::LateWords
-                        | Fault::Forgetful
+                        | Fault::TwoLeaders
+                        | Fault::LateMessages
+                        | Fault::ForgottenLease
                         | Fault::RotSnapshot
                         | Fault::LoneTail
                         | Fault::LateWrite
                 )
             });
         }
-        let mut lies = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
-        let habits = Habits {
-            lost_write: lies(0.01),
-            misdirected_write: lies(0.01),
-            misdirected_read: lies(0.05),
-            flipped_read: lies(0.05),
-            read_error: lies(0.05),
-            write_error: lies(0.000_5),
-            stall: lies(0.000_5),
+        let mut disk_fault_rate = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
+        let disk_options = DiskOptions {
+            lost_write: disk_fault_rate(0.01),
+            misdirected_write: disk_fault_rate(0.01),
+            misdirected_read: disk_fault_rate(0.05),
+            flipped_read: disk_fault_rate(0.05),
+            read_error: disk_fault_rate(0.05),
+            write_error: disk_fault_rate(0.000_5),
+            stall_chance: disk_fault_rate(0.000_5),
             latency_min_us: rng.between(5, 100),
             latency_mean_us: rng.between(20, 600),
-            tear: rng.unit(),
-            ..Habits::default()
+            tear_chance: rng.next_f64(),
+            ..DiskOptions::default()
         };
-        let mut storms = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
-        let weather = Weather {
-            loss: storms(0.01),
-            reset: storms(0.002),
-            flip: storms(0.000_5),
+        let mut net_fault_rate = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
+        let net_options = NetOptions {
+            loss_rate: net_fault_rate(0.01),
+            reset_rate: net_fault_rate(0.002),
+            bit_flip_rate: net_fault_rate(0.000_5),
             delay_min_us: rng.between(5, 300),
             delay_mean_us: rng.between(10, 2_000),
         };
-        let (batch_bytes, in_flight) = (1 << rng.between(8, 14), rng.between(1, 6));
+        let (batch_bytes, in_flight_max) = (1 << rng.between(8, 14), rng.between(1, 6));
         let window_batches = rng.between(2, 8) as u32;
         // Some segments are so small that the batches in flight on a nearly full log, or a few short epochs, span several.
         let slots = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
         let header_slots = 2 + slots as u32;
-        let bodies = (slots + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
+        let body_pages = (slots + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
         let params = Params {
-            segment_bytes: (u64::from(header_slots) + bodies) * 4096,
+            segment_bytes: (u64::from(header_slots) + body_pages) * 4096,
             header_slots,
             window_batches,
             window_bytes: 64 << 10,
             segments: 2,
             segments_max: 64,
-            segments_more: slots as u32 % 4 * 8,
-            kept: 1,
+            extra_segments: slots as u32 % 4 * 8,
+            reserved_segments: 1,
         };
-        let patience_ms = rng.between(100, 400);
-        Swarm {
+        let election_timeout_ms = rng.between(100, 400);
+        SwarmConfig {
             voters,
-            calm_us: rng.between(20_000, 300_000),
+            fault_interval_us: rng.between(20_000, 300_000),
             params,
-            habits,
-            weather,
-            heartbeat_ms: (patience_ms / rng.between(4, 9)).max(10),
-            patience_ms,
+            disk_options,
+            net_options,
+            heartbeat_ms: (election_timeout_ms / rng.between(4, 9)).max(10),
+            election_timeout_ms,
             batch_bytes,
-            in_flight,
+            in_flight_max,
             snapshot_bytes: 1 << rng.between(13, 18),
-            keep: rng.below(40),
-            lanes: rng.between(1, 3) as u8,
-            upgrades: apart.chance(0.3),
-            level: FEATURE,
+            retained_batches: rng.below(40),
+            edges: rng.between(1, 3) as u8,
+            upgrades: side_rng.chance(0.3),
+            feature_level: FEATURE_LEVEL,
             checkpoints: CheckpointLimits::default(),
-            cursed,
-            faults: rng.between(10, 25),
-            puts_back: voters > 1 && rng.chance(0.1),
+            wipeable_node,
+            fault_count: rng.between(10, 25),
+            restores_old_disk: voters > 1 && rng.chance(0.1),
             // More likely with one voter, whose only copy of the log cannot be damaged earlier in the run.
-            is_doomed: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
+            loses_all_copies: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
             lease: rng.chance(0.3),
-            has_strangers: false,
+            has_outsiders: false,
             has_secret: false,
-            has_keepers: false,
-            has_etcds: false,
-            has_consuls: false,
+            has_zk_clients: false,
+            has_etcd_clients: false,
+            has_consul_clients: false,
             has_dns: false,
             cores: 1,
-            kinds,
+            enabled_faults,
         }
     }
 }
@@ -319,14 +320,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_is_drawn_and_every_world_has_a_crash() {
+    fn every_fault_is_generated_and_every_world_has_a_crash() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..500 {
-            let swarm = Swarm::draw(&mut Rng::new(seed));
-            assert_eq!(swarm.params.check(), Ok(()));
-            assert!(swarm.kinds.contains(&Fault::Crash) || swarm.kinds.contains(&Fault::PowerLoss));
-            assert!(!swarm.kinds.contains(&Fault::Wipe) || swarm.voters > 1);
-            seen.extend(swarm.kinds);
+            let swarm = SwarmConfig::random(&mut Rng::new(seed));
+            assert_eq!(swarm.params.validate(), Ok(()));
+            assert!(
+                swarm.enabled_faults.contains(&Fault::Crash)
+                    || swarm.enabled_faults.contains(&Fault::PowerLoss)
+            );
+            assert!(!swarm.enabled_faults.contains(&Fault::Wipe) || swarm.voters > 1);
+            seen.extend(swarm.enabled_faults);
         }
         assert_eq!(seen.len(), Fault::ALL.len());
     }

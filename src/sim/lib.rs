@@ -1,39 +1,39 @@
 //! A deterministic simulator that runs the production stages on a virtual clock, virtual disks and a virtual network.
 //!
 //! Start with [`world::World`], which holds one simulated cluster and its clients, and [`run::run`], which runs one seed. A world
-//! runs on one thread, takes all its events from one heap, and draws every random choice from its seed. The same seed gives the
+//! runs on one thread, takes all its events from one heap, and derives every random choice from its seed. The same seed gives the
 //! same trace, byte for byte, so `quorate-sim --seed S --trace` replays a failure.
 //!
 //! Terms used in this crate:
 //!
-//! - A *swarm* is the set of faults and parameters that a seed has drawn.
-//! - The *storm* is the first phase of a run, in which faults are injected.
+//! - A *swarm* is the random set of faults and parameters that a seed selects, as in swarm testing.
+//! - The *fault phase* is the first phase of a run, in which faults are injected.
 //! - An *oracle* checks an invariant. Failure messages begin with the invariant's number, which `README.md` explains.
-//! - *Clients* use the register realm directly. *Callers* and *guests* speak real protocols over the virtual network.
+//! - *Clients* use the register realm directly. *Callers* and *session clients* speak real protocols over the virtual network.
 
 pub mod atlas;
 pub mod callers;
 pub mod clients;
 pub mod cores;
 pub mod disk;
+pub mod durability;
 mod epilogue;
 pub mod faults;
 mod impostors;
 mod inject;
-mod lives;
+mod lifecycle;
 pub mod machine;
+pub mod model_checker;
 pub mod net;
-pub mod notes;
 pub mod oracles;
+pub mod outsiders;
 mod phases;
 mod probes;
 pub mod run;
-mod schemes;
 mod service;
 pub mod sessions;
-pub mod small;
-pub mod strangers;
-pub mod tally;
+pub mod stats;
+mod targeted_faults;
 #[cfg(test)]
 mod tests;
 mod verdict;

@@ -8,67 +8,68 @@ use std::sync::Arc;
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
 use quorate_base::{Block, ClusterId, Incarnation, MemberId, Nanos, NodeId, Verdict};
 use quorate_base::{ConnId, Origin, Rng};
-use quorate_checker::Ask;
-use quorate_doors::Bounds;
+use quorate_checker::RegisterOp;
 use quorate_doors::Doors;
+use quorate_doors::RequestLimits;
 use quorate_doors::consul;
-use quorate_doors::etcd::{self, Etcd, Passwords};
+use quorate_doors::etcd::{self, Etcd, PasswordWorker};
 use quorate_doors::native;
-use quorate_doors::zk::{self, Board, Config, Zk};
-use quorate_journal::{self as journal, Expect, OpenError, Report};
-use quorate_pipeline::edge::{Edge, Lanes, Limits};
-use quorate_pipeline::lane::silent;
+use quorate_doors::zk::{self, Config, ServerStats, Zk};
+use quorate_journal::{self as journal, ExpectedOwner, OpenError, RecoveryReport};
+use quorate_pipeline::channel::noop_waker;
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
-use quorate_pipeline::node::{AdminEnd, Core, Tuning};
+use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
+use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
-use quorate_pipeline::parcel::{EdgeIn, Intake, ReadItem, Reads};
-use quorate_pipeline::station::Ports;
-use quorate_realms::kv::ops::{Allowance, Keep};
+use quorate_pipeline::stage_group::Ports;
+use quorate_realms::kv::ops::{Retention, StoragePolicy};
 use quorate_realms::register;
 use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
 use quorate_state::{Envelope, RealmId};
 
-use crate::clients::{Request, Ticket, UnderWay};
-use crate::cores::Threads;
+use crate::clients::{InFlight, Request, RequestRef};
+use crate::cores::SimThreads;
 use crate::disk::VirtualDisk;
-use crate::faults::Swarm;
-use crate::impostors::{self, Counter};
+use crate::faults::SwarmConfig;
+use crate::impostors::{self, FakeAdmin};
 use crate::net::{
-    CONSULS, ETCDS, KEEPERS, NetNews, NodeNet, RESOLVER, address, as_caller, as_guest, node_at,
+    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent, address,
+    as_caller, as_session_client, node_at,
 };
 use crate::probes;
-use crate::schemes::Sight;
+use crate::targeted_faults::ObservedState;
 
 pub const CLUSTER: ClusterId = ClusterId(0x51a7);
 
 /// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    since: Nanos,
-    local: Nanos,
+    base_global: Nanos,
+    base_local: Nanos,
     /// The clock's speed in thousandths. 1000 is exact.
     rate: u64,
     wall_ms: i64,
 }
 
 impl Clock {
-    pub fn new(local: Nanos) -> Clock {
-        Clock { since: Nanos(0), local, rate: 1000, wall_ms: 1_700_000_000_000 }
+    pub fn new(base_local: Nanos) -> Clock {
+        Clock { base_global: Nanos(0), base_local, rate: 1000, wall_ms: 1_700_000_000_000 }
     }
 
     pub fn local(&self, now: Nanos) -> Nanos {
-        Nanos(self.local.0 + (now.0 - self.since.0) / 1000 * self.rate)
+        Nanos(self.base_local.0 + (now.0 - self.base_global.0) / 1000 * self.rate)
     }
 
-    /// The world time at which this clock shows `local`, rounded up. Saturates on overflow.
+    /// Converts a reading of this clock to world time, rounded up. Saturates on overflow.
     pub fn global(&self, local: Nanos) -> Nanos {
-        let span = (local.0.saturating_sub(self.local.0) / self.rate).saturating_mul(1000);
-        Nanos(self.since.0.saturating_add(span).saturating_add(1_000_000 / self.rate + 1000))
+        let elapsed = (local.0.saturating_sub(self.base_local.0) / self.rate).saturating_mul(1000);
+        Nanos(self.base_global.0.saturating_add(elapsed).saturating_add(1_000_000 / self.rate + 1000))
     }
 
     pub fn drift(&mut self, now: Nanos, rate: u64) {
-        *self = Clock { local: self.local(now), since: now, rate, ..*self };
+        *self = Clock { base_local: self.local(now), base_global: now, rate, ..*self };
     }
 
     pub fn jump(&mut self, ms: i64) {
@@ -82,25 +83,25 @@ impl Clock {
 
 /// An I/O event for a process. Events are queued while the process is paused.
 #[derive(Debug)]
-pub enum News {
-    Net(NetNews),
+pub enum IoEvent {
+    Net(OwnedNetEvent),
     Disk(DiskEvent),
 }
 
 pub struct Process {
-    pub core: Core,
-    pub under_way: Vec<UnderWay>,
-    pub edges: Vec<Lanes>,
+    pub core: CoreStages,
+    pub in_flight: Vec<InFlight>,
+    pub edges: Vec<EdgeChannels>,
     /// The real edge stage with its doors, in worlds that have protocol clients.
-    pub front: Option<Edge>,
+    pub edge: Option<Edge>,
     /// Set if the machine has several cores.
-    threads: Option<Threads>,
-    pub admin: AdminEnd,
-    /// Receives forwarded orders in worlds with strangers.
-    pub counter: Option<Counter>,
+    threads: Option<SimThreads>,
+    pub admin: AdminChannels,
+    /// Receives forwarded admin commands, if `has_outsiders` is set.
+    pub fake_admin: Option<FakeAdmin>,
     pub serving: bool,
     /// The results of membership changes that a test requested, by tag.
-    pub verdicts: Vec<(u64, Verdict)>,
+    pub change_results: Vec<(u64, Verdict)>,
 }
 
 pub struct Machine {
@@ -110,29 +111,29 @@ pub struct Machine {
     pub disk: VirtualDisk,
     pub process: Option<Process>,
     /// Increases whenever a process starts or ends. Events that carry an older value are dropped.
-    pub life: u64,
+    pub boot: u64,
     pub clock: Clock,
     pub paused_until: Nanos,
     /// Multiplies the duration of each turn.
-    pub slowness: u64,
+    pub slowdown: u64,
     /// When the next turn is due.
-    pub wake: Nanos,
+    pub wake_at: Nanos,
     /// The disk's error count when the current process started.
-    pub complaints: u64,
+    pub disk_errors_at_start: u64,
     /// The number of consecutive turns that requested another turn immediately.
     pub spins: u32,
-    pub backlog: VecDeque<News>,
+    pub backlog: VecDeque<IoEvent>,
     /// The replica's state when the traps were last checked.
-    pub sight: Sight,
+    pub observed_state: ObservedState,
     /// The node is a member or is about to join, so it is restarted when it dies.
-    pub wanted: bool,
-    /// The newest feature level that the build installed here knows; 0 before the first start.
-    pub newest: u16,
+    pub should_run: bool,
+    /// The highest feature level that the installed build supports, or 0 before the first start.
+    pub max_level: u16,
     /// The setting `members`: the peer addresses of all machines.
     pub peer_addresses: Vec<String>,
 }
 
-/// The ports of one machine for one call.
+/// The I/O interfaces of one machine, borrowed for one call into its stages.
 pub struct VirtualPorts<'a> {
     pub disk: &'a mut VirtualDisk,
     pub net: NodeNet<'a>,
@@ -152,8 +153,8 @@ impl Net for VirtualPorts<'_> {
     fn dial(&mut self, token: u64, to: SocketAddr) {
         self.net.dial(token, to);
     }
-    fn send_datagrams(&mut self, by: Listener, all: &Datagrams) {
-        self.net.send_datagrams(by, all);
+    fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
+        self.net.send_datagrams(listener, datagrams);
     }
 }
 
@@ -167,11 +168,11 @@ impl Disk for VirtualPorts<'_> {
     fn create(&mut self, token: u64, file: File, len: u64) {
         Disk::create(self.disk, token, file, len);
     }
-    fn end(&mut self, token: u64, file: File, len: u64) {
-        Disk::end(self.disk, token, file, len);
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
+        Disk::truncate(self.disk, token, file, len);
     }
-    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        Disk::release(self.disk, token, file, ranges);
+    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        Disk::punch_holes(self.disk, token, file, ranges);
     }
     fn remove(&mut self, token: u64, file: File) {
         Disk::remove(self.disk, token, file);
@@ -185,31 +186,31 @@ impl Ports for VirtualPorts<'_> {
 }
 
 /// The size limits and timeouts of a node in this world.
-pub fn tuning(swarm: &Swarm, seed: u64) -> Tuning {
+pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     let mut tuning = Tuning { seed, checkpoints: swarm.checkpoints, ..Tuning::default() };
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
-    tuning.timing.patience = Nanos::from_millis(swarm.patience_ms);
+    tuning.timing.election_timeout = Nanos::from_millis(swarm.election_timeout_ms);
     tuning.timing.lease = swarm.lease;
     tuning.order.batch_bytes = swarm.batch_bytes;
-    tuning.order.in_flight = swarm.in_flight;
-    tuning.order.feed_bytes = 4 * swarm.batch_bytes;
+    tuning.order.in_flight_max = swarm.in_flight_max;
+    tuning.order.read_ahead_bytes = 4 * swarm.batch_bytes;
     // Segments are so small that, without this minimum, every batch could trigger a snapshot.
-    let slot = swarm.params.segment_bytes / u64::from(swarm.params.slots());
-    tuning.order.snapshot_bytes = swarm.snapshot_bytes.max(2 * slot);
-    tuning.order.snapshot_most = OrderLimits::of(&swarm.params).snapshot_most;
-    tuning.order.keep = swarm.keep;
-    tuning.order.keep_bytes = swarm.params.usable_bytes() / 4;
-    tuning.order.hold_bytes = swarm.params.usable_bytes() / 2;
+    let slot_bytes = swarm.params.segment_bytes / u64::from(swarm.params.slots());
+    tuning.order.snapshot_bytes = swarm.snapshot_bytes.max(2 * slot_bytes);
+    tuning.order.snapshot_bytes_max = OrderLimits::from_params(&swarm.params).snapshot_bytes_max;
+    tuning.order.retained_batches = swarm.retained_batches;
+    tuning.order.retained_bytes = swarm.params.usable_bytes() / 4;
+    tuning.order.transfer_retained_bytes = swarm.params.usable_bytes() / 2;
     tuning.window_bytes = 64 << 10;
     tuning.window_count = 8;
-    tuning.owed_bytes = 512 << 10;
+    tuning.pending_bytes = 512 << 10;
     tuning.cache_bytes = 64 << 10;
-    tuning.digest_every = 16;
-    if swarm.has_keepers {
-        tuning.kv_compacts = Some(32 << 10);
+    tuning.digest_interval = 16;
+    if swarm.has_zk_clients {
+        tuning.kv_auto_compaction = Some(32 << 10);
     }
-    tuning.reap_every = Nanos::from_millis(300);
-    tuning.read_visits = 20; // Low enough that half of the listings count as long reads.
+    tuning.reap_interval = Nanos::from_millis(300);
+    tuning.read_records_per_turn = 20; // Low enough that half of the listings count as long reads.
     tuning
 }
 
@@ -217,20 +218,20 @@ impl Machine {
     pub fn new(id: NodeId, disk: VirtualDisk, clock: Clock) -> Machine {
         Machine {
             id,
-            incarnation: Incarnation::OPEN,
+            incarnation: Incarnation::UNKNOWN,
             disk,
             process: None,
-            life: 0,
+            boot: 0,
             clock,
             paused_until: Nanos(0),
-            slowness: 1,
-            wake: Nanos::MAX,
-            complaints: 0,
+            slowdown: 1,
+            wake_at: Nanos::MAX,
+            disk_errors_at_start: 0,
             spins: 0,
             backlog: VecDeque::new(),
-            sight: Sight::default(),
-            wanted: true,
-            newest: 0,
+            observed_state: ObservedState::default(),
+            should_run: true,
+            max_level: 0,
             peer_addresses: Vec::new(),
         }
     }
@@ -239,186 +240,201 @@ impl Machine {
         self.process.as_ref().map(|process| process.core.order.replica())
     }
 
-    /// Opens the data directory, connects the stages, and returns the recovery report. With `guests`, the node also gets a real
+    /// Opens the data directory, connects the stages, and returns the recovery report. With `has_doors`, the node also gets a real
     /// edge with doors.
-    pub fn open(&mut self, now: Nanos, swarm: &Swarm, seed: u64, guests: bool) -> Result<Report, OpenError> {
-        let expect = Expect { cluster: Some(CLUSTER), node: Some(self.id) };
+    pub fn open(
+        &mut self,
+        now: Nanos,
+        swarm: &SwarmConfig,
+        seed: u64,
+        has_doors: bool,
+    ) -> Result<RecoveryReport, OpenError> {
+        let owner = ExpectedOwner { cluster: Some(CLUSTER), node: Some(self.id) };
         self.disk.now = now;
-        self.complaints = self.disk.complaints();
-        let opened = journal::open(&mut self.disk, &swarm.params, expect, seed)?;
+        self.disk_errors_at_start = self.disk.error_count();
+        let opened = journal::open(&mut self.disk, &swarm.params, owner, seed)?;
         let report = opened.report.clone();
-        let life = opened.marks.boot;
-        let local = self.clock.local(now);
-        let lanes = usize::from(swarm.lanes) + usize::from(guests);
-        let tuning = Tuning { newest: self.newest, ..tuning(swarm, seed) };
-        let threads = (swarm.cores > 1).then(|| Threads::new(swarm.cores, usize::from(swarm.lanes)));
-        let bell = |from, to| threads.as_ref().map_or_else(silent, |threads| threads.bell(from, to));
-        let (mut core, mut edges, admin) = Core::across(local, opened, &mut self.disk, &tuning, lanes, bell)?;
-        let disk = MemberId { id: self.id, incarnation: self.incarnation };
-        core.sign_with(Some(impostors::dir_key(disk)), [seed as u8; 32]);
+        let boot = opened.hard_state.boot;
+        let local_now = self.clock.local(now);
+        let channels = usize::from(swarm.edges) + usize::from(has_doors);
+        let tuning = Tuning { max_level: self.max_level, ..tuning(swarm, seed) };
+        let threads = (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edges)));
+        let waker = |from, to| threads.as_ref().map_or_else(noop_waker, |threads| threads.waker(from, to));
+        let (mut core, mut edges, admin) =
+            CoreStages::with_wakers(local_now, opened, &mut self.disk, &tuning, channels, waker)?;
+        let member_id = MemberId { id: self.id, incarnation: self.incarnation };
+        core.set_signing_key(Some(impostors::dir_key(member_id)), [seed as u8; 32]);
         if swarm.has_secret {
-            core.peers.believe_only(impostors::secrets());
+            core.peers.set_secrets(impostors::secrets());
         }
-        let counter = swarm.has_strangers.then(|| {
-            let (counter, desk) = Counter::open();
-            core.peers.answer_by(desk);
-            counter
+        let fake_admin = swarm.has_outsiders.then(|| {
+            let (fake_admin, mailbox) = FakeAdmin::new();
+            core.peers.set_mailbox(mailbox);
+            fake_admin
         });
-        core.peers.listen_at(address(self.id).port());
-        core.peers.trust_while_joining(self.peer_addresses.clone());
-        let front = if guests { edges.pop() } else { None };
-        let front = front.map(|lanes| front_door(Origin::new(self.id, swarm.lanes, life), lanes, swarm));
-        let under_way = (0..swarm.lanes).map(|lane| UnderWay::new(self.id, lane, life)).collect();
+        core.peers.set_listen_port(address(self.id).port());
+        core.peers.set_join_peers(self.peer_addresses.clone());
+        let edge = if has_doors { edges.pop() } else { None };
+        let edge = edge.map(|channels| build_edge(Origin::new(self.id, swarm.edges, boot), channels, swarm));
+        let in_flight = (0..swarm.edges).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
         self.process = Some(Process {
             core,
-            under_way,
+            in_flight,
             edges,
-            front,
+            edge,
             threads,
             admin,
-            counter,
+            fake_admin,
             serving: false,
-            verdicts: Vec::new(),
+            change_results: Vec::new(),
         });
         Ok(report)
     }
 }
 
 impl Process {
-    pub fn on_news<P: Ports>(&mut self, now: Nanos, news: News, ports: &mut P) {
-        let stages = self.core.stages(self.front.as_mut());
-        match news {
-            News::Disk(event) => {
+    pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
+        let stages = self.core.stages(self.edge.as_mut());
+        match io_event {
+            IoEvent::Disk(event) => {
                 stages.on_disk(now, event, ports);
-                self.ring(&[Stage::Store]);
+                self.wake(&[Stage::Store]);
             }
-            News::Net(news) => {
-                with_event(news, |event| stages.on_net(now, event, ports));
-                self.ring(&[Stage::Edge, Stage::Peer]);
+            IoEvent::Net(io_event) => {
+                with_event(io_event, |event| stages.on_net(now, event, ports));
+                self.wake(&[Stage::Edge, Stage::Peer]);
             }
         }
     }
 
     /// Wakes stages that have received an external event.
-    pub fn ring(&self, places: &[Stage]) {
-        self.threads.iter().for_each(|threads| places.iter().for_each(|place| threads.ring(*place)));
+    pub fn wake(&self, stages: &[Stage]) {
+        self.threads.iter().for_each(|threads| stages.iter().for_each(|stage| threads.wake(*stage)));
     }
 
     pub fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P, rng: &mut Rng) -> Turn {
-        let (core, front) = (&mut self.core, self.front.as_mut());
+        let (core, edge) = (&mut self.core, self.edge.as_mut());
         match &mut self.threads {
-            Some(threads) => threads.turn(core, front, now, ports, rng),
-            None => core.stages(front).round(now, ports),
+            Some(threads) => threads.turn(core, edge, now, ports, rng),
+            None => core.stages(edge).run_round(now, ports),
         }
     }
 
-    /// Puts a client's request into a lane. Returns false, without any effect, if the lane is full.
+    /// Sends a client's request on an edge's channel. Returns false, without any effect, if the channel is full.
     pub fn submit(&mut self, request: &Request) -> bool {
-        let place = request.client % self.under_way.len();
-        let ticket = Ticket { client: request.client, ticket: request.ticket };
-        let (under_way, lanes) = (&mut self.under_way[place], &mut self.edges[place]);
-        let (kind, payload) = match request.ask {
-            Ask::Read => {
-                let room = if request.local { lanes.to_apply.room() } else { lanes.to_order.room() };
-                if room == 0 {
+        let edge_index = request.client % self.in_flight.len();
+        let request_ref = RequestRef { client: request.client, request_id: request.request_id };
+        let (in_flight, channels) = (&mut self.in_flight[edge_index], &mut self.edges[edge_index]);
+        let (kind, payload) = match request.op {
+            RegisterOp::Read => {
+                let free_slots = if request.is_local {
+                    channels.to_apply.free_slots()
+                } else {
+                    channels.to_order.free_slots()
+                };
+                if free_slots == 0 {
                     return false;
                 }
-                let tag = under_way.next_tag;
-                under_way.next_tag += 1;
-                under_way.reads.insert(tag, ticket);
-                let queries = register::query(request.register);
+                let tag = in_flight.next_tag;
+                in_flight.next_tag += 1;
+                in_flight.reads.insert(tag, request_ref);
+                let queries = register::encode_query(request.register);
                 let item = ReadItem {
-                    is_linear: true,
+                    is_linearizable: true,
                     tag,
                     realm: RealmId::Register as u8,
                     end: queries.len() as u32,
-                    after: 0,
+                    after_sequence: 0,
                     user: 0,
                 };
-                let reads = Reads { lane: under_way.lane, items: vec![item], queries };
-                match request.local {
-                    true => lanes.to_apply.send(reads),
-                    false => lanes.to_order.send(EdgeIn::Reads(reads)),
+                let reads = Reads { edge_id: in_flight.edge_id, items: vec![item], queries };
+                match request.is_local {
+                    true => channels.to_apply.send(reads),
+                    false => channels.to_order.send(EdgeIn::Reads(reads)),
                 }
                 return true;
             }
-            Ask::Write(value) => (register::WRITE, register::write(request.register, value)),
-            Ask::Swap { from, to } => (register::SWAP, register::swap(request.register, from, to)),
+            RegisterOp::Write(value) => (register::WRITE, register::encode_write(request.register, value)),
+            RegisterOp::CompareAndSwap { from, to } => {
+                (register::SWAP, register::encode_swap(request.register, from, to))
+            }
         };
-        if lanes.to_order.room() == 0 {
+        if channels.to_order.free_slots() == 0 {
             return false;
         }
-        let sequence = under_way.next;
-        under_way.next += 1;
-        under_way.commands.insert(sequence, ticket);
+        let sequence = in_flight.next_sequence;
+        in_flight.next_sequence += 1;
+        in_flight.commands.insert(sequence, request_ref);
         let envelope = Envelope {
             realm: RealmId::Register as u8,
             kind,
-            origin: under_way.origin,
+            origin: in_flight.origin,
             sequence,
-            session: if request.number > 0 { request.client as u64 + 1 } else { 0 },
-            request: request.number,
+            session: if request.sequence > 0 { request.client as u64 + 1 } else { 0 },
+            request: request.sequence,
             ..Envelope::default()
         };
         let mut commands = Vec::new();
         envelope.write(&payload, &mut commands);
-        let intake = Intake { origin: under_way.origin, first: sequence, count: 1, commands };
-        lanes.to_order.send(EdgeIn::Intake(intake));
+        let proposals = Proposals { origin: in_flight.origin, first_sequence: sequence, count: 1, commands };
+        channels.to_order.send(EdgeIn::Proposals(proposals));
         true
     }
 }
 
-fn front_door(origin: Origin, lanes: Lanes, swarm: &Swarm) -> Edge {
-    let settings = swarm.has_keepers.then_some(Settings { enforce_quota: true, ..Settings::default() });
+fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Edge {
+    let settings = swarm.has_zk_clients.then_some(Settings { enforce_quota: true, ..Settings::default() });
     let config = Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
-    let zk = Zk::new(origin, Arc::new(config), Arc::new(Board::new(origin.lane() + 1)));
-    let passwords = Passwords::new(4, usize::from(origin.lane()) + 1);
+    let zk = Zk::new(origin, Arc::new(config), Arc::new(ServerStats::new(origin.edge_id() + 1)));
+    let passwords = PasswordWorker::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
-    let keep = Keep::Span(Nanos::from_millis(500).0);
-    let allowance = swarm.has_etcds.then_some(Allowance { keep, ..Allowance::default() });
-    let config = etcd::Config { allowance, ..etcd::Config::default() };
-    let etcd = Etcd::new(origin.lane(), Arc::new(config), Arc::default(), Arc::new(passwords));
+    let retention = Retention::Period(Nanos::from_millis(500).0);
+    let policy = swarm.has_etcd_clients.then_some(StoragePolicy { retention, ..StoragePolicy::default() });
+    let config = etcd::Config { storage_policy: policy, ..etcd::Config::default() };
+    let etcd = Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(passwords));
     let native = Some(native::Native::default());
-    let world = consul::World {
+    let hooks = consul::ProcessHooks {
         stop: || {},
         reload: || {},
-        probe: probes::begin,
+        probe: probes::enqueue,
         wall_ms: || 0,
-        read: |_| Err(String::new()),
+        read_file: |_| Err(String::new()),
     };
     let config = || consul::Config {
         seed: origin.0,
-        world: Some(world),
+        hooks: Some(hooks),
         loopback_checks: true,
         ..consul::Config::default()
     };
-    let consul = swarm.has_consuls.then(|| consul::Consul::new(0, Arc::new(config())));
+    let consul = swarm.has_consul_clients.then(|| consul::Consul::new(0, Arc::new(config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
-    Edge::new(origin, Bounds::default(), Limits::default(), doors, lanes)
+    Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)
 }
 
-/// Converts `news` to a `NetEvent` that borrows its bytes, and passes it to `call`.
-pub fn with_event<R>(news: NetNews, call: impl FnOnce(NetEvent<'_>) -> R) -> R {
-    match news {
-        NetNews::Accepted { conn, from } => {
-            let is = |client: fn(NodeId) -> Option<usize>| node_at(from).and_then(client);
-            let at = match (is(as_guest), is(as_caller)) {
-                (Some(_), _) => zk::PLAIN,
-                (_, Some(RESOLVER)) => consul::dns::LISTENER,
-                (_, Some(at)) if at >= CONSULS => consul::LISTENER,
-                (_, Some(at)) if at >= ETCDS => etcd::CALLS,
-                (_, Some(at)) if at >= KEEPERS => zk::PLAIN,
+/// Converts `event` to a `NetEvent` that borrows its bytes, and passes that to `handler`.
+pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) -> R) -> R {
+    match event {
+        OwnedNetEvent::Accepted { conn, from } => {
+            let client_index = |to_index: fn(NodeId) -> Option<usize>| node_at(from).and_then(to_index);
+            let listener = match (client_index(as_session_client), client_index(as_caller)) {
+                (Some(_), _) => zk::PLAIN_LISTENER,
+                (_, Some(DNS_CLIENT)) => consul::dns::LISTENER,
+                (_, Some(listener)) if listener >= FIRST_CONSUL_CLIENT => consul::LISTENER,
+                (_, Some(listener)) if listener >= FIRST_ETCD_CLIENT => etcd::CLIENT_LISTENER,
+                (_, Some(listener)) if listener >= FIRST_ZK_CLIENT => zk::PLAIN_LISTENER,
                 (_, Some(_)) => native::LISTENER,
                 _ => Listener::PEERS,
             };
-            call(NetEvent::Accepted { conn, at, from, by: None })
+            handler(NetEvent::Accepted { conn, listener, from, identity: None })
         }
-        NetNews::Dialled { token, conn } => call(NetEvent::Dialled { token, conn, by: None }),
-        NetNews::DialFailed { token, why } => call(NetEvent::DialFailed { token, why }),
-        NetNews::Bytes { conn, bytes } => call(NetEvent::Bytes { conn, bytes: &bytes }),
-        NetNews::Sent { conn, buffer } => call(NetEvent::Sent { conn, buffer }),
-        NetNews::Ended { conn, why } => call(NetEvent::Ended { conn, why }),
-        NetNews::Datagrams { at, all } => call(NetEvent::Datagrams { at, all: &all }),
+        OwnedNetEvent::Dialled { token, conn } => handler(NetEvent::Dialled { token, conn, identity: None }),
+        OwnedNetEvent::DialFailed { token, reason } => handler(NetEvent::DialFailed { token, reason }),
+        OwnedNetEvent::Bytes { conn, bytes } => handler(NetEvent::Bytes { conn, bytes: &bytes }),
+        OwnedNetEvent::Sent { conn, buffer } => handler(NetEvent::Sent { conn, buffer }),
+        OwnedNetEvent::Closed { conn, reason } => handler(NetEvent::Closed { conn, reason }),
+        OwnedNetEvent::Datagrams { listener, datagrams } => {
+            handler(NetEvent::Datagrams { listener, datagrams: &datagrams })
+        }
     }
 }

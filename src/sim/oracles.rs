@@ -7,9 +7,9 @@ mod checkpoints;
 use std::collections::BTreeMap;
 
 use ballots::Ballots;
-pub use checkpoints::root_in;
+pub use checkpoints::decode_root;
 use quorate_base::ports::File;
-use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, sum};
+use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum};
 use quorate_journal::snapshot::Trailer;
 use quorate_journal::{Batch, Log};
 use quorate_replica::{LastEntry, Replica};
@@ -18,32 +18,32 @@ use crate::disk::VirtualDisk;
 
 /// The oracles' record of one node, kept across restarts.
 #[derive(Clone, Debug, Default)]
-struct View {
+struct NodeView {
     /// The log positions at the last check of the current process.
     commit: Index,
     durable: Index,
     last: Index,
     base: Index,
     /// The node has durably held all committed batches up to this index, and must never lose them.
-    kept: Index,
-    /// Highest promise this node was seen to hold.
+    retained_commit: Index,
+    /// The highest promised epoch observed on this node.
     promised: Epoch,
-    life: u64,
-    fresh: bool,
-    /// The newest snapshot that the node has verified. `saved` is the newest that it has announced to others.
+    boot: u64,
+    just_started: bool,
+    /// The newest snapshot that the node has verified. `announced_snapshot` is the newest that it has reported to its peers.
     snapshot: Index,
-    saved: Index,
+    announced_snapshot: Index,
     /// The newest snapshot that was checked as a checkpoint.
     checkpoint: Index,
-    /// While the node has no state loaded: the sealed snapshot files that it had at first. It must not delete them.
-    hoped_for: Option<Vec<File>>,
+    /// The sealed snapshot files that the node must keep until it has loaded a state. `None` if it is not waiting for a state.
+    required_snapshots: Option<Vec<File>>,
     has_had_state: bool,
-    /// The furthest durable log position since the last truncation. `moved` counts the truncations and installs before that.
-    head: LastEntry,
-    moved: u64,
+    /// The furthest durable log position since the last truncation. `log_resets` counts the truncations and installs before that.
+    highest_durable: LastEntry,
+    log_resets: u64,
     vote: Option<(Epoch, MemberId)>,
-    /// For a leader: the epoch and index up to which it has counted each other member's log.
-    counted: BTreeMap<MemberId, (Epoch, Index)>,
+    /// On a leader, the epoch and match index of each other member at the last check.
+    match_indexes: BTreeMap<MemberId, (Epoch, Index)>,
     /// Damaged slots, each with the disk's fault count when the damage was first seen.
     damaged: BTreeMap<Index, u64>,
     /// The index of the newest configuration and the number of configurations at the last check.
@@ -53,26 +53,26 @@ struct View {
 #[derive(Default)]
 pub struct Oracles {
     /// The chain and epoch of each committed batch, from index 1 on.
-    decided: Vec<(Chain, Epoch)>,
+    committed: Vec<(Chain, Epoch)>,
     ballots: Ballots,
     /// Batches that the leader of their own epoch has appended.
     proposed: BTreeMap<Index, Vec<Chain>>,
-    views: BTreeMap<NodeId, View>,
+    views: BTreeMap<NodeId, NodeView>,
     /// The last base of each replaced disk. Delayed messages may still refer to it.
     bases: BTreeMap<NodeId, Index>,
     /// The newest snapshot that each node has had. It still counts after the disk is replaced.
     snapshots: BTreeMap<NodeId, Index>,
     /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
-    /// By node: a view of the registers with leaves on disk, and the number of checkpoints since it was taken.
-    pictures: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
+    /// For each node, a read view of the registers that includes evicted leaves, and its age in checkpoints.
+    read_views: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
     /// State digests by index.
     digests: BTreeMap<Index, (NodeId, u128)>,
 }
 
 impl Oracles {
-    pub fn decided(&self) -> Index {
-        Index(self.decided.len() as u64)
+    pub fn commit_index(&self) -> Index {
+        Index(self.committed.len() as u64)
     }
 
     pub fn leaders(&self) -> &BTreeMap<Epoch, NodeId> {
@@ -80,11 +80,11 @@ impl Oracles {
     }
 
     pub fn epoch(&self, index: Index) -> Option<Epoch> {
-        self.decided.get((index.0 as usize).checked_sub(1)?).map(|(_, epoch)| *epoch)
+        self.committed.get((index.0 as usize).checked_sub(1)?).map(|(_, epoch)| *epoch)
     }
 
     pub fn chain(&self, index: Index) -> Option<Chain> {
-        self.decided.get((index.0 as usize).checked_sub(1)?).map(|(chain, _)| *chain)
+        self.committed.get((index.0 as usize).checked_sub(1)?).map(|(chain, _)| *chain)
     }
 
     /// Forgets a node whose disk the world replaces. The resulting data loss is not the node's fault.
@@ -95,281 +95,308 @@ impl Oracles {
     }
 
     /// Resets the record of a node's volatile state when its process starts.
-    pub fn restarted(&mut self, node: NodeId) {
-        self.pictures.remove(&node);
+    pub fn on_restart(&mut self, node: NodeId) {
+        self.read_views.remove(&node);
         let view = self.views.entry(node).or_default();
-        *view = View {
-            kept: view.kept,
+        *view = NodeView {
+            retained_commit: view.retained_commit,
             promised: view.promised,
-            life: view.life,
+            boot: view.boot,
             base: view.base,
-            head: view.head,
-            saved: view.saved,
-            fresh: true,
-            ..View::default()
+            highest_durable: view.highest_durable,
+            announced_snapshot: view.announced_snapshot,
+            just_started: true,
+            ..NodeView::default()
         };
     }
 
     /// Checks a node after its turn.
-    pub fn look<'a>(
+    pub fn check_node<'a>(
         &mut self,
         replica: &Replica,
         disk: impl Fn(NodeId) -> Option<&'a VirtualDisk>,
     ) -> Result<(), String> {
-        let me = replica.me();
-        let own = disk(me).expect("a node that runs has a disk");
-        self.look_at_promise(replica, own)?;
-        self.look_at_names(replica);
-        self.look_at_votes(replica, own)?;
-        self.look_at_reign(replica, &disk)?;
-        self.look_at_claim(replica)?;
-        self.look_at_words(replica, &disk)?;
-        self.look_at_durable(replica, own)?;
-        self.look_at_commit(replica, &disk)?;
-        self.look_at_config(replica)?;
-        self.look_at_kept(replica)?;
-        self.look_at_base(replica, &disk)?;
-        self.views.get_mut(&me).expect("checked above").fresh = false;
+        let node_id = replica.node_id();
+        let own_disk = disk(node_id).expect("a node that runs has a disk");
+        self.check_promise(replica, own_disk)?;
+        self.record_members(replica);
+        self.check_votes(replica, own_disk)?;
+        self.check_leadership(replica, &disk)?;
+        self.check_last_entry(replica)?;
+        self.check_match_indexes(replica, &disk)?;
+        self.check_durability(replica, own_disk)?;
+        self.check_commit(replica, &disk)?;
+        self.check_config(replica)?;
+        self.check_committed_retained(replica)?;
+        self.check_base(replica, &disk)?;
+        self.views.get_mut(&node_id).expect("checked above").just_started = false;
         Ok(())
     }
 
     /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node considers durable. Also
     /// records the leaders' proposals for invariant 3.
-    fn look_at_durable(&mut self, replica: &Replica, own: &VirtualDisk) -> Result<(), String> {
-        let me = replica.me();
+    fn check_durability(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<(), String> {
+        let node_id = replica.node_id();
         let log = replica.log();
-        let view = self.views.entry(me).or_default();
+        let view = self.views.entry(node_id).or_default();
         let from = view.durable.min(replica.durable()).max(log.base().index);
         for index in (from.0 + 1..=replica.durable().0).map(Index) {
             let Some(chain) = log.chain(index) else {
-                return Err(format!("7: node {me} calls {index} durable and does not know what it is"));
+                return Err(format!("7: node {node_id} calls {index} durable and does not know what it is"));
             };
-            if let Some(part) = own.notes.lacks(index, chain) {
+            if let Some(part) = own_disk.durability.missing_part(index, chain) {
                 return Err(format!(
-                    "16: node {me} calls {index} durable before its disk does: its {part} is not"
+                    "16: node {node_id} calls {index} durable before its disk does: its {part} is not"
                 ));
             }
         }
         view.durable = replica.durable();
         // Include batches that a leader appended in the turn in which it stepped down.
-        let from = view.last.min(log.last()).max(log.base().index);
-        for index in (from.0 + 1..=log.last().0).map(Index) {
-            if let (Some(head), Some(before)) = (log.head(index), log.chain(index.prev()))
-                && head.prev != before
+        let from = view.last.min(log.last_index()).max(log.base().index);
+        for index in (from.0 + 1..=log.last_index().0).map(Index) {
+            if let (Some(header), Some(prev_chain)) = (log.header(index), log.chain(index.prev()))
+                && header.prev != prev_chain
             {
-                return Err(format!("2: node {me} has a batch {index} that does not continue its log"));
+                return Err(format!("2: node {node_id} has a batch {index} that does not continue its log"));
             }
             if let (Some(epoch), Some(chain)) = (log.epoch(index), log.chain(index))
-                && self.ballots.leaders.get(&epoch) == Some(&me)
+                && self.ballots.leaders.get(&epoch) == Some(&node_id)
             {
-                let all = self.proposed.entry(index).or_default();
-                if !all.contains(&chain) {
-                    all.push(chain);
+                let chains = self.proposed.entry(index).or_default();
+                if !chains.contains(&chain) {
+                    chains.push(chain);
                 }
             }
         }
-        view.last = log.last();
+        view.last = log.last_index();
         Ok(())
     }
 
     /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is durable on a majority of the
     /// configuration in force at its index.
-    fn look_at_commit<'a>(
+    fn check_commit<'a>(
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
     ) -> Result<(), String> {
-        let me = replica.me();
+        let node_id = replica.node_id();
         let log = replica.log();
-        let before = self.views[&me].commit;
-        let from = before.max(log.base().index);
-        if replica.is_leader() && replica.commit() > before {
-            let (epoch, at) = (replica.promised(), replica.commit());
-            if at > log.base().index && log.epoch(at) != Some(epoch) {
-                return Err(format!("4: node {me} leads epoch {epoch} and counts {at} of an older one"));
+        let prev_commit = self.views[&node_id].commit;
+        let from = prev_commit.max(log.base().index);
+        if replica.is_leader() && replica.commit() > prev_commit {
+            let (epoch, log_index) = (replica.promised(), replica.commit());
+            // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
+            if log_index > log.base().index && log.epoch(log_index) != Some(epoch) {
+                return Err(format!(
+                    "4: node {node_id} leads epoch {epoch} and counts {log_index} of an older one"
+                ));
             }
         }
         for index in (from.0 + 1..=replica.commit().0).map(Index) {
             let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
-                return Err(format!("2: node {me} commits {index} and does not know what it is"));
+                return Err(format!("2: node {node_id} commits {index} and does not know what it is"));
             };
-            if let Some(&(known, by)) = self.decided.get(index.0 as usize - 1) {
-                if known != chain {
+            if let Some(&(committed_chain, committed_epoch)) = self.committed.get(index.0 as usize - 1) {
+                if committed_chain != chain {
                     return Err(format!(
-                        "2: at {index} node {me} commits a batch of epoch {epoch}, another of epoch {by} is decided"
+                        "2: at {index} node {node_id} commits a batch of epoch {epoch}, another of epoch {committed_epoch} is decided"
                     ));
                 }
                 continue;
             }
-            if self.decided().next() != index {
+            if self.commit_index().next() != index {
                 return Err(format!(
-                    "2: node {me} commits {index}, no node has committed {}",
-                    self.decided().next()
+                    "2: node {node_id} commits {index}, no node has committed {}",
+                    self.commit_index().next()
                 ));
             }
-            if !self.proposed.get(&index).is_some_and(|all| all.contains(&chain)) {
+            if !self.proposed.get(&index).is_some_and(|chains| chains.contains(&chain)) {
                 return Err(format!(
-                    "3: at {index} node {me} commits what no leader of epoch {epoch} proposed"
+                    "3: at {index} node {node_id} commits what no leader of epoch {epoch} proposed"
                 ));
             }
-            let (_, config) = log.config_of(index);
-            let holds = |m: &&Member| {
-                let notes = disk(m.id).and_then(|disk| disk.notes.of_member(m));
-                notes.is_some_and(|notes| notes.holds(index, chain))
+            let (_, config) = log.config_for(index);
+            let has_batch = |m: &&Member| {
+                let record = disk(m.id).and_then(|disk| disk.durability.for_member(m));
+                record.is_some_and(|record| record.has_batch(index, chain))
                     || self.views.get(&m.id).is_some_and(|view| view.base >= index)
             };
-            let count = config.voters().filter(holds).count();
+            let count = config.voters().filter(has_batch).count();
             // A majority of a later configuration may have committed the batch.
-            let later = log.configs().iter().filter(|(at, _)| *at > index && *at <= replica.commit());
-            let by_later = later
+            let later_configs = log
+                .configs()
+                .iter()
+                .filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
+            let has_later_quorum = later_configs
                 .map(|(_, config)| config)
-                .any(|config| config.voters().filter(holds).count() >= config.majority());
-            if count < config.majority() && !by_later {
+                .any(|config| config.voters().filter(has_batch).count() >= config.majority());
+            if count < config.majority() && !has_later_quorum {
                 return Err(format!(
-                    "8: node {me} commits {index} of epoch {epoch}; {count} of {} voters have it on disk",
+                    "8: node {node_id} commits {index} of epoch {epoch}; {count} of {} voters have it on disk",
                     config.voters().count()
                 ));
             }
-            self.decided.push((chain, epoch));
+            self.committed.push((chain, epoch));
             self.proposed = self.proposed.split_off(&index);
         }
         if log.base().index.0 > 0
             && let Some(chain) = self.chain(log.base().index)
             && chain != log.base().chain
         {
-            return Err(format!("20: node {me} stands on a snapshot at {} of another log", log.base().index));
+            return Err(format!(
+                "20: node {node_id} stands on a snapshot at {} of another log",
+                log.base().index
+            ));
         }
-        let view = self.views.get_mut(&me).expect("checked above");
+        let view = self.views.get_mut(&node_id).expect("checked above");
         view.commit = view.commit.max(replica.commit());
         Ok(())
     }
 
     /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership change.
-    fn look_at_config(&mut self, replica: &Replica) -> Result<(), String> {
-        let (me, log) = (replica.me(), replica.log());
-        let (at, last) = (log.config_at(), log.last().max(log.base().index));
+    fn check_config(&mut self, replica: &Replica) -> Result<(), String> {
+        let (node_id, log) = (replica.node_id(), replica.log());
+        let (config_index, last) = (log.config_index(), log.last_index().max(log.base().index));
         // A committed configuration from a snapshot or superblock may be ahead of the log.
-        if at > last && at > self.decided() {
-            return Err(format!("8: node {me} obeys a configuration of {at}, its log ends at {last}"));
+        if config_index > last && config_index > self.commit_index() {
+            return Err(format!(
+                "8: node {node_id} obeys a configuration of {config_index}, its log ends at {last}"
+            ));
         }
-        if replica.is_leader() && self.configs.last_key_value().is_none_or(|(known, _)| *known != at) {
-            self.configs.insert(at, log.config().clone());
+        if replica.is_leader()
+            && self.configs.last_key_value().is_none_or(|(recorded_index, _)| *recorded_index != config_index)
+        {
+            self.configs.insert(config_index, log.config().clone());
         }
-        let pending = log.configs().iter().filter(|(at, _)| *at > replica.commit()).count();
-        if replica.is_leader() && log.epoch(at) == Some(replica.promised()) && pending > 1 {
-            return Err(format!("8: node {me} leads with {pending} changes of members under way"));
+        let pending =
+            log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
+        if replica.is_leader() && log.epoch(config_index) == Some(replica.promised()) && pending > 1 {
+            return Err(format!("8: node {node_id} leads with {pending} changes of members under way"));
         }
         Ok(())
     }
 
     /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that the batch is damaged.
-    fn look_at_kept(&mut self, replica: &Replica) -> Result<(), String> {
-        let me = replica.me();
+    fn check_committed_retained(&mut self, replica: &Replica) -> Result<(), String> {
+        let node_id = replica.node_id();
         let log = replica.log();
-        let view = self.views.get_mut(&me).expect("checked above");
-        if log.last().max(log.base().index) < view.kept {
+        let view = self.views.get_mut(&node_id).expect("checked above");
+        if log.last_index().max(log.base().index) < view.retained_commit {
             return Err(format!(
-                "5: node {me} once held the decided batch {}, its log now ends at {}",
-                view.kept,
-                log.last()
+                "5: node {node_id} once held the decided batch {}, its log now ends at {}",
+                view.retained_commit,
+                log.last_index()
             ));
         }
-        if let Some(chain) = log.chain(view.kept)
-            && view.kept.0 > 0
-            && view.kept > log.base().index
-            && self.decided[view.kept.0 as usize - 1].0 != chain
+        if let Some(chain) = log.chain(view.retained_commit)
+            && view.retained_commit.0 > 0
+            && view.retained_commit > log.base().index
+            && self.committed[view.retained_commit.0 as usize - 1].0 != chain
         {
-            return Err(format!("5: node {me} replaced the decided batch {}", view.kept));
+            return Err(format!("5: node {node_id} replaced the decided batch {}", view.retained_commit));
         }
-        // A base replaces the batches below it only after the superblock names it (`--realms`, seed 333).
-        view.kept = view.kept.max(replica.marked_base().min(Index(self.decided.len() as u64)));
-        while let Some(&(chain, _)) = self.decided.get(view.kept.0 as usize)
-            && view.kept < replica.durable()
-            && log.chain(view.kept.next()) == Some(chain)
+        // A base replaces the batches below it only after the superblock records the base (`--realms`, seed 333).
+        view.retained_commit =
+            view.retained_commit.max(replica.durable_base().min(Index(self.committed.len() as u64)));
+        while let Some(&(chain, _)) = self.committed.get(view.retained_commit.0 as usize)
+            && view.retained_commit < replica.durable()
+            && log.chain(view.retained_commit.next()) == Some(chain)
         {
-            view.kept = view.kept.next();
+            view.retained_commit = view.retained_commit.next();
         }
         Ok(())
     }
 
     /// Invariant 20: the log is discarded only below a snapshot that a majority of the disks have.
-    fn look_at_base<'a>(
+    fn check_base<'a>(
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
     ) -> Result<(), String> {
-        let me = replica.me();
+        let node_id = replica.node_id();
         let base = replica.log().base().index;
-        // Snapshots come last in the order of files.
-        let files = disk(me).into_iter().flat_map(|disk| disk.platter().keys().rev());
-        if let Some(newest) = files.map_while(|file| file.snapshot()).max() {
-            let known = self.snapshots.entry(me).or_default();
-            *known = newest.max(*known);
+        // Snapshot files sort last.
+        let files = disk(node_id).into_iter().flat_map(|disk| disk.contents().keys().rev());
+        if let Some(newest) = files.map_while(|file| file.snapshot_index()).max() {
+            let recorded = self.snapshots.entry(node_id).or_default();
+            *recorded = newest.max(*recorded);
         }
-        let view = self.views.get_mut(&me).expect("checked above");
-        let own = disk(me).expect("a node that runs has a disk");
-        let (own, struck) = (own.platter(), &own.struck);
+        let view = self.views.get_mut(&node_id).expect("checked above");
+        let local = disk(node_id).expect("a node that runs has a disk");
+        let (local, corrupted_files) = (local.contents(), &local.corrupted_files);
         if let Some(verified) =
             replica.snapshots().last().map(|base| base.index).filter(|&v| v > view.snapshot)
         {
             view.snapshot = verified;
-            let files = [File::Snapshot(verified), File::Twin(verified)];
-            let is_here = |file| struck.contains(file) || own.get(file).is_some_and(|image| is_whole(image));
-            if !files.iter().any(is_here) {
+            let files = [File::Snapshot(verified), File::AltSnapshot(verified)];
+            let is_present = |file| {
+                corrupted_files.contains(file) || local.get(file).is_some_and(|image| is_intact(image))
+            };
+            if !files.iter().any(is_present) {
                 return Err(format!(
-                    "20: node {me} calls a snapshot at {verified} verified, and it is not whole"
+                    "20: node {node_id} calls a snapshot at {verified} verified, and it is not whole"
                 ));
             }
         }
         // A leader that counted the announced snapshot may have discarded the log below it.
-        let last = replica.log().last().max(replica.log().base().index);
-        if view.fresh && last < view.saved {
+        let last = replica.log().last_index().max(replica.log().base().index);
+        if view.just_started && last < view.announced_snapshot {
             return Err(format!(
-                "20: node {me} had told of a snapshot at {}; its log now ends at {last}, so that it is of no use",
-                view.saved
+                "20: node {node_id} had told of a snapshot at {}; its log now ends at {last}, so that it is of no use",
+                view.announced_snapshot
             ));
         }
-        if !replica.is_full() {
-            view.saved = view.saved.max(replica.saved());
+        if !replica.is_log_full() {
+            view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
-        let waits = (replica.is_starting() || replica.is_stateless()) && !replica.is_starting_over();
+        let awaits_state =
+            (replica.is_loading_state() || replica.is_stateless()) && !replica.is_replacing_log();
         // Partly fetched snapshots may be deleted.
-        let snapshots = own.iter().rev().take_while(|(file, _)| file.snapshot().is_some());
-        // A node that has dropped its state for a peer's needs only the newest of its own.
-        view.has_had_state |= !replica.is_starting() && !replica.is_stateless();
+        let snapshots = local.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
+        // A node that has dropped its state to fetch a peer's state must keep only its newest snapshot.
+        view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
         let (newest, is_dropped) = (view.snapshot, view.has_had_state);
-        let counts = |file: &File| !is_dropped || file.snapshot() == Some(newest);
+        let is_required = |file: &File| !is_dropped || file.snapshot_index() == Some(newest);
         let files = || {
-            snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(counts).collect()
+            snapshots
+                .filter(|(_, image)| is_sealed(image))
+                .map(|(file, _)| *file)
+                .filter(is_required)
+                .collect()
         };
-        view.hoped_for = waits.then(|| view.hoped_for.take().unwrap_or_else(files));
-        let mut hoped_for = view.hoped_for.iter().flatten();
-        if let Some(gone) = hoped_for.find(|file| !own.contains_key(file)) {
-            return Err(format!("20: node {me} has no state yet and gives {gone} away"));
+        view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(files));
+        let mut required_snapshots = view.required_snapshots.iter().flatten();
+        if let Some(deleted_file) = required_snapshots.find(|file| !local.contains_key(file)) {
+            return Err(format!("20: node {node_id} has no state yet and gives {deleted_file} away"));
         }
-        let has_file = |index| [File::Snapshot(index), File::Twin(index)].iter().any(|f| own.contains_key(f));
+        let has_file =
+            |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|f| local.contains_key(f));
         if base.0 > 0 && !replica.is_stateless() && !has_file(base) {
-            return Err(format!("20: node {me} stands on a snapshot at {base} that its disk does not have"));
+            return Err(format!(
+                "20: node {node_id} stands on a snapshot at {base} that its disk does not have"
+            ));
         }
         if base <= view.base {
             return Ok(());
         }
         view.base = base;
-        if base > replica.commit() || base > Index(self.decided.len() as u64) {
-            return Err(format!("20: node {me} stands on a snapshot at {base}, which is not decided"));
+        if base > replica.commit() || base > Index(self.committed.len() as u64) {
+            return Err(format!("20: node {node_id} stands on a snapshot at {base}, which is not decided"));
         }
-        let has = |m: &&Member| self.snapshots.get(&m.id).is_some_and(|newest| *newest >= base);
+        let has_snapshot = |m: &&Member| self.snapshots.get(&m.id).is_some_and(|newest| *newest >= base);
         // The leader may have used a configuration that this node has not received yet.
-        let own = replica.log().configs().iter().map(|(_, config)| config);
-        let since = replica.log().config_of(base).0;
-        let mut configs = own.chain(self.configs.range(since..).map(|(_, config)| config));
-        let enough = |config: &Membership| config.voters().filter(has).count() >= config.majority();
-        // A node may discard a damaged log that its own snapshot covers. That log is useless and prevents it from leading.
-        let was_broken = view.damaged.range(..=base).next().is_some();
+        let local = replica.log().configs().iter().map(|(_, config)| config);
+        let config_index = replica.log().config_for(base).0;
+        let mut configs = local.chain(self.configs.range(config_index..).map(|(_, config)| config));
+        let has_quorum =
+            |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
+        // A node may discard a damaged log that its own snapshot covers. Such a log is useless and prevents the node from
+        // leading.
+        let was_damaged = view.damaged.range(..=base).next().is_some();
         // A learner or a new node may not know the other members yet, and relies on the leader.
-        if replica.config().is_voter(replica.member_id()) && !was_broken && !configs.any(enough) {
+        if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
             return Err(format!(
-                "20: node {me} lets go of the log up to {base}, and few have a snapshot: {:?}",
+                "20: node {node_id} lets go of the log up to {base}, and few have a snapshot: {:?}",
                 self.snapshots
             ));
         }
@@ -378,7 +405,7 @@ impl Oracles {
 
     /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to the watermark are exempt: the
     /// node trusts their frames and detects damage when it reads them.
-    pub fn opened(
+    pub fn check_recovery(
         &self,
         node: NodeId,
         log: &Log,
@@ -386,11 +413,11 @@ impl Oracles {
         disk: &VirtualDisk,
     ) -> Result<(), String> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
-            let (Some(head), Some(place)) = (slot.head, log.place(slot.index)) else { continue };
-            let image = disk.platter().get(&File::Segment(place.file));
-            let start = place.body_offset() as usize;
-            let there = image.and_then(|image| image.get(start..start + head.length as usize));
-            if there.and_then(|bytes| Batch::check(bytes).ok()) != Some(head) {
+            let (Some(header), Some(location)) = (slot.header, log.location(slot.index)) else { continue };
+            let image = disk.contents().get(&File::Segment(location.file));
+            let start = location.body_offset() as usize;
+            let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
+            if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()) != Some(header) {
                 return Err(format!(
                     "19: node {node} calls batch {} present, its disk has not got it",
                     slot.index
@@ -401,34 +428,38 @@ impl Oracles {
     }
 
     /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk has had another fault since.
-    pub fn healed(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<(), String> {
-        let me = replica.me();
-        let lies = disk.misdeeds.total();
-        let view = self.views.entry(me).or_default();
-        let missing = |index: Index| replica.log().is_unknown(index) || replica.log().is_mending(index);
-        let (still, healed): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut view.damaged).into_iter().partition(|(index, _)| missing(*index));
-        view.damaged = still.into_iter().collect();
+    pub fn check_repairs(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<(), String> {
+        let node_id = replica.node_id();
+        let fault_count = disk.fault_stats.total();
+        let view = self.views.entry(node_id).or_default();
+        let is_missing = |index: Index| replica.log().is_unknown(index) || replica.log().is_repairing(index);
+        let (still_damaged, repaired): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut view.damaged).into_iter().partition(|(index, _)| is_missing(*index));
+        view.damaged = still_damaged.into_iter().collect();
         for index in replica.log().all_missing() {
-            view.damaged.entry(index).or_insert(lies);
+            view.damaged.entry(index).or_insert(fault_count);
         }
-        for (index, before) in healed {
-            let Some(head) = replica.log().head(index).filter(|_| before == lies) else { continue };
-            let Some(place) = log.place(index) else { continue };
-            let image = disk.platter().get(&File::Segment(place.file));
-            let start = place.body_offset() as usize;
-            let there = image.and_then(|image| image.get(start..start + head.length as usize));
-            if there.and_then(|bytes| Batch::check(bytes).ok()).as_ref() != Some(head) {
-                return Err(format!("18: node {me} calls batch {index} repaired, its disk has not got it"));
+        for (index, faults_before) in repaired {
+            let Some(header) = replica.log().header(index).filter(|_| faults_before == fault_count) else {
+                continue;
+            };
+            let Some(location) = log.location(index) else { continue };
+            let image = disk.contents().get(&File::Segment(location.file));
+            let start = location.body_offset() as usize;
+            let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
+            if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()).as_ref() != Some(header) {
+                return Err(format!(
+                    "18: node {node_id} calls batch {index} repaired, its disk has not got it"
+                ));
             }
         }
         Ok(())
     }
 
     /// Invariant 10: all nodes have the same state at the same index.
-    pub fn digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<(), String> {
+    pub fn check_digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<(), String> {
         match self.digests.get(&index) {
-            Some(&(other, known)) if known != digest => {
+            Some(&(other, recorded)) if recorded != digest => {
                 Err(format!("10: at {index} the states of nodes {other} and {node} differ"))
             }
             Some(_) => Ok(()),
@@ -440,17 +471,17 @@ impl Oracles {
     }
 }
 
-fn trailer_of(image: &[u8]) -> Option<Result<Option<Trailer>, (u16, Build)>> {
-    image.len().checked_sub(PAGE).map(|at| Trailer::decode(&image[at..]))
+fn decode_trailer(image: &[u8]) -> Option<Result<Option<Trailer>, (u16, Build)>> {
+    image.len().checked_sub(PAGE).map(|offset| Trailer::decode(&image[offset..]))
 }
 
-/// Whether a snapshot file was completely written. It may be damaged since, or come from another build.
+/// Whether a snapshot file was completely written. The file may have been damaged since, or may come from another build.
 fn is_sealed(image: &[u8]) -> bool {
-    !matches!(trailer_of(image), None | Some(Ok(None)))
+    !matches!(decode_trailer(image), None | Some(Ok(None)))
 }
 
 /// Whether a snapshot file's contents match the hash in its trailer.
-fn is_whole(image: &[u8]) -> bool {
-    let Some(Ok(Some(trailer))) = trailer_of(image) else { return false };
-    image.get(..trailer.length as usize).is_some_and(|data| sum::hash128(data) == trailer.data)
+fn is_intact(image: &[u8]) -> bool {
+    let Some(Ok(Some(trailer))) = decode_trailer(image) else { return false };
+    image.get(..trailer.length as usize).is_some_and(|data| checksum::hash128(data) == trailer.data_hash)
 }

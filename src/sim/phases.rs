@@ -1,94 +1,99 @@
-//! The phases of a run: when each begins, how long it may last, and what must be true before the next.
+//! The phases of a run, with their time limits and transition conditions.
 
 use quorate_base::Nanos;
 
 use crate::world::World;
 
-/// The minimum number of answered operations in a run.
-pub const GOAL: u64 = 500;
-/// How many of those operations must be answered after the faults end.
-const AFTER_HEALING: u64 = 100;
-/// The longest duration of the storm.
-const STORM_MAX: Nanos = Nanos(10_000_000_000);
-/// Healing and coming to rest may each take this long, in virtual time.
-const PEACE_MAX: Nanos = Nanos(20_000_000_000);
+/// The minimum number of acknowledged operations in a run.
+pub const OPS_MIN: u64 = 500;
+/// The minimum number of operations acknowledged after the faults end.
+const HEALING_OPS_MIN: u64 = 100;
+/// The maximum duration of the fault phase.
+const FAULT_PHASE_MAX: Nanos = Nanos(10_000_000_000);
+/// The time limit for each phase after the faults, in virtual time.
+const RECOVERY_TIMEOUT: Nanos = Nanos(20_000_000_000);
 /// Extra time for the last Consul sessions to expire.
-const LIVES_ON: Nanos = Nanos(22_000_000_000);
+const CONSUL_EXPIRY_GRACE: Nanos = Nanos(22_000_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    Storm,
+    Faults,
     Healing,
-    Rest,
+    Converging,
     /// Every copy of one batch is damaged. A node must report it, and no node may lead.
-    Doomed,
-    Over,
+    DataLoss,
+    Finished,
 }
 
 impl World {
-    pub(super) fn advance(&mut self) {
-        let spent = Nanos(self.now.0 - self.since.0);
-        if self.phase != Phase::Storm && self.tally.events.is_multiple_of(64) {
-            self.help_isolated_members();
+    pub(super) fn advance_phase(&mut self) {
+        let elapsed = Nanos(self.now.0 - self.phase_started_at.0);
+        if self.phase != Phase::Faults && self.stats.events.is_multiple_of(64) {
+            self.configure_trusted_peers();
         }
         match self.phase {
-            Phase::Storm => {
-                let enough = self.tally.faults >= self.swarm.faults
-                    && self.tally.crashes > 0
-                    && self.clients.acked >= GOAL - AFTER_HEALING;
-                if enough || spent > STORM_MAX {
-                    self.calm();
-                    self.since_storm = self.now;
-                    self.copy_a_disk();
-                    self.enter(Phase::Healing);
+            Phase::Faults => {
+                let is_complete = self.stats.faults >= self.swarm.fault_count
+                    && self.stats.crashes > 0
+                    && self.clients.acked >= OPS_MIN - HEALING_OPS_MIN;
+                if is_complete || elapsed > FAULT_PHASE_MAX {
+                    self.stop_faults();
+                    self.faults_ended_at = self.now;
+                    self.capture_disk_image();
+                    self.enter_phase(Phase::Healing);
                 }
             }
             Phase::Healing => {
-                let served = self.clients.acked - self.acked_before;
-                self.copy_late(served);
-                if self.play_scene(self.is_served() && self.agenda.is_empty()) {
-                    self.enter(Phase::Rest);
-                } else if spent > PEACE_MAX && !self.ends_unled() {
-                    let leader = self.leader().map(|leader| self.doing(leader));
+                let served_ops = self.clients.acked - self.acked_before_phase;
+                self.capture_late_image(served_ops);
+                if self.advance_script(self.has_enough_acks() && self.pending_changes.is_empty()) {
+                    self.enter_phase(Phase::Converging);
+                } else if elapsed > RECOVERY_TIMEOUT && !self.end_if_unrecoverable() {
+                    let leader = self.leader().map(|leader| self.describe_node(leader));
                     self.fail(format!(
-                        "32: {served} operations served in {} s without faults; changes still to be made: {:?}; {}; the \
+                        "32: {served_ops} operations served in {} s without faults; changes still to be made: {:?}; {}; the \
                          leader: {}",
-                        spent.0 / 1_000_000_000,
-                        self.agenda,
-                        self.unrest(),
+                        elapsed.0 / 1_000_000_000,
+                        self.pending_changes,
+                        self.busy_reason(),
                         leader.unwrap_or_default()
                     ));
                 }
             }
-            Phase::Rest => {
-                self.watch_the_copy();
-                self.lose_a_server(spent);
-                if self.tally.events.is_multiple_of(16) && self.is_at_rest() && !self.goes_on() {
+            Phase::Converging => {
+                self.check_restored_disk();
+                self.stop_one_server(elapsed);
+                if self.stats.events.is_multiple_of(16) && self.has_converged() && !self.step_epilogue() {
                     self.finish();
-                    let doomed = self.swarm.is_doomed && self.failure.is_none() && self.lose_all_copies();
-                    self.enter(if doomed { Phase::Doomed } else { Phase::Over });
-                } else if spent > self.rest_max() && !self.ends_unled() {
-                    let why = self.unrest();
-                    self.fail(format!("32: the members have not come to rest: {why}"));
+                    let has_data_loss =
+                        self.swarm.loses_all_copies && self.failure.is_none() && self.lose_all_copies();
+                    self.enter_phase(if has_data_loss { Phase::DataLoss } else { Phase::Finished });
+                } else if elapsed > self.convergence_timeout() && !self.end_if_unrecoverable() {
+                    let reason = self.busy_reason();
+                    self.fail(format!("32: the members have not come to rest: {reason}"));
                 }
             }
-            Phase::Doomed => self.watch_the_doomed(spent > PEACE_MAX),
-            Phase::Over => {}
+            Phase::DataLoss => self.check_loss_reported(elapsed > RECOVERY_TIMEOUT),
+            Phase::Finished => {}
         }
     }
 
-    fn rest_max(&self) -> Nanos {
-        if self.swarm.has_consuls { PEACE_MAX.plus(LIVES_ON) } else { PEACE_MAX }
+    fn convergence_timeout(&self) -> Nanos {
+        if self.swarm.has_consul_clients {
+            RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE)
+        } else {
+            RECOVERY_TIMEOUT
+        }
     }
 
-    pub(super) fn is_served(&self) -> bool {
-        self.clients.acked >= GOAL && self.clients.acked - self.acked_before >= AFTER_HEALING
+    pub(super) fn has_enough_acks(&self) -> bool {
+        self.clients.acked >= OPS_MIN && self.clients.acked - self.acked_before_phase >= HEALING_OPS_MIN
     }
 
-    pub(super) fn enter(&mut self, phase: Phase) {
-        self.say(|| format!("{phase:?}, {} operations answered", self.clients.acked));
+    pub(super) fn enter_phase(&mut self, phase: Phase) {
+        self.log(|| format!("{phase:?}, {} operations answered", self.clients.acked));
         self.phase = phase;
-        self.since = self.now;
-        self.acked_before = self.clients.acked;
+        self.phase_started_at = self.now;
+        self.acked_before_phase = self.clients.acked;
     }
 }

@@ -2,12 +2,12 @@
 
 use quorate_base::planted::Bug;
 
-use crate::tally::Tally;
+use crate::stats::Stats;
 use crate::world::World;
 
 /// The kind of world that a seed generates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Scheme {
+pub enum Scenario {
     /// Nodes and clients of the register realm.
     #[default]
     Plain,
@@ -22,61 +22,69 @@ pub enum Scheme {
     /// Like `Realms`, on machines with several cores.
     Cores,
     /// Adds non-members that connect to the peer ports.
-    Strangers,
+    Outsiders,
     /// Clients of all doors use each node from the moment it starts.
     FirstSeconds,
 }
 
-impl Scheme {
+impl Scenario {
     /// The kind of world that can expose this bug.
-    pub fn of(bug: Bug) -> Scheme {
+    pub fn for_bug(bug: Bug) -> Scenario {
         match bug {
-            _ if bug.is_of_sessions() => Scheme::Sessions,
-            _ if bug.is_of_realms() => Scheme::Realms,
-            _ if bug.is_of_etcd() => Scheme::Etcd,
-            _ if bug.is_of_consul() => Scheme::Consul,
-            Bug::HearStrangers | Bug::DeafToNewMembers => Scheme::Strangers,
-            Bug::ForgetDecided => Scheme::FirstSeconds,
-            _ => Scheme::Plain,
+            _ if bug.needs_zk_sessions() => Scenario::Sessions,
+            _ if bug.needs_realms() => Scenario::Realms,
+            _ if bug.needs_etcd_clients() => Scenario::Etcd,
+            _ if bug.needs_consul_clients() => Scenario::Consul,
+            Bug::HearStrangers | Bug::DeafToNewMembers => Scenario::Outsiders,
+            Bug::ForgetDecided => Scenario::FirstSeconds,
+            _ => Scenario::Plain,
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct RunResult {
     pub seed: u64,
     /// A hash of the sequence of events. The same seed always gives the same hash.
     pub hash: u64,
     pub failure: Option<String>,
-    pub tally: Tally,
+    pub stats: Stats,
     /// A one-line summary of the run.
-    pub shape: String,
+    pub summary: String,
 }
 
 /// Runs the world of this seed. With `print`, prints a trace.
-pub fn run(scheme: Scheme, seed: u64, print: bool) -> Run {
-    let mut world = match scheme {
-        Scheme::Plain => World::new(seed),
-        Scheme::Sessions => World::with_guests(seed),
-        Scheme::Realms | Scheme::Etcd | Scheme::Consul | Scheme::Cores => World::with_callers(seed, scheme),
-        Scheme::Strangers => World::with_strangers(seed),
-        Scheme::FirstSeconds => World::with_first_seconds(seed),
+pub fn run(scenario: Scenario, seed: u64, print: bool) -> RunResult {
+    let mut world = match scenario {
+        Scenario::Plain => World::new(seed),
+        Scenario::Sessions => World::with_session_clients(seed),
+        Scenario::Realms | Scenario::Etcd | Scenario::Consul | Scenario::Cores => {
+            World::with_callers(seed, scenario)
+        }
+        Scenario::Outsiders => World::with_outsiders(seed),
+        Scenario::FirstSeconds => World::with_first_seconds(seed),
     };
     world.trace.print = print;
     if print {
         println!("{:#?}", world.swarm);
     }
     world.run();
-    world.close_books();
-    let shape = format!(
+    world.collect_stats();
+    let summary = format!(
         "{} voters, {} operations answered, {} faults, {} crashes in {:.1} s",
         world.swarm.voters,
         world.clients.acked,
-        world.tally.faults,
-        world.tally.crashes,
+        world.stats.faults,
+        world.stats.crashes,
         world.now.0 as f64 / 1e9
     );
-    Run { seed, hash: world.trace.hash, failure: world.failure.take(), tally: world.tally.clone(), shape }
+    RunResult {
+        seed,
+        hash: world.trace.hash,
+        failure: world.failure.take(),
+        stats: world.stats.clone(),
+        summary,
+    }
 }
 
 #[cfg(test)]
@@ -86,12 +94,12 @@ mod tests {
     /// All randomness comes from the seed, so a failure can be replayed.
     #[test]
     fn a_seed_gives_the_same_run_twice() {
-        use Scheme::*;
-        let all = [Plain, Sessions, Realms, Etcd, Consul, Cores, Strangers, FirstSeconds];
-        for (scheme, seed) in all.into_iter().flat_map(|s| (1..=4).map(move |n| (s, n))) {
-            let (first, second) = (run(scheme, seed, false), run(scheme, seed, false));
-            assert_eq!((first.hash, &first.failure), (second.hash, &second.failure), "{scheme:?} {seed}");
+        use Scenario::*;
+        let scenarios = [Plain, Sessions, Realms, Etcd, Consul, Cores, Outsiders, FirstSeconds];
+        for (scenario, seed) in scenarios.into_iter().flat_map(|s| (1..=4).map(move |n| (s, n))) {
+            let (first, second) = (run(scenario, seed, false), run(scenario, seed, false));
+            assert_eq!((first.hash, &first.failure), (second.hash, &second.failure), "{scenario:?} {seed}");
         }
-        assert_ne!(run(Scheme::Plain, 1, false).hash, run(Scheme::Plain, 2, false).hash);
+        assert_ne!(run(Scenario::Plain, 1, false).hash, run(Scenario::Plain, 2, false).hash);
     }
 }

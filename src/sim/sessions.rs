@@ -1,43 +1,43 @@
 //! Simulates ZooKeeper clients against real edges and state machines, over an ideal log.
 //!
 //! There is no consensus here: the log is one list, which each node applies at its own pace. The seed decides which node lags, is
-//! partitioned, leads or installs a snapshot, which connection breaks, and where its client reconnects. The module `guests` runs
+//! partitioned, leads or installs a snapshot, which connection breaks, and where its client reconnects. The module `cluster_clients` runs
 //! the same clients against a full cluster. These invariants are checked:
 //!
 //! - Every ephemeral znode has a live session, and a live session is never reported as expired (22, 23).
-//! - A session expires no earlier than one timeout after a server last received from it, and not much later (24).
+//! - A session expires no earlier than one timeout after its last contact with a server, and not much later (24).
 //! - A partitioned node sends no responses (25).
 //! - Each watch event arrives once, before any response that shows the change, even across reconnects (26).
 //! - A client never sees an older state than before, on any server (13).
 
 mod client;
-pub(super) mod guests;
+pub(super) mod cluster_clients;
+mod driver;
 mod node;
-mod roll;
-mod visitor;
+mod oracle;
 
 use std::collections::BTreeMap;
 
+use driver::ClientDriver;
 use node::Node;
 use quorate_base::{Nanos, Origin, Rng};
-use quorate_realms::machine::{Applied, Machine};
+use quorate_realms::machine::{ApplyResult, Machine};
 use quorate_realms::tree::ops::kind;
-use quorate_realms::{Effects, Stamp};
+use quorate_realms::{ApplyContext, Effects};
 use quorate_state::{Command, Envelope, RealmId};
-use visitor::Visitor;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 8;
 const TIMEOUT_MS: i32 = 1_000;
 const STEP: Nanos = Nanos(1_000_000);
 /// The number of steps with faults. The same number of steps without faults follows.
-const STORM: u64 = 12_000;
+const FAULT_STEPS: u64 = 12_000;
 /// The tolerated delay of an expiry, which covers proposing and committing it.
-const LATE: Nanos = Nanos(100_000_000);
+const EXPIRY_TOLERANCE: Nanos = Nanos(100_000_000);
 
 /// A deliberate bug that an oracle must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum PlantedBug {
     None,
     /// Outcomes reach the edge before the changes that they caused.
     RepliesFirst,
@@ -46,10 +46,10 @@ pub enum Flaw {
     /// A write is applied before reads that were sent earlier.
     ReadsLate,
     /// The edge is not notified when a snapshot replaces the state.
-    JumpUntold,
-    /// A node that is cut off does not know it.
-    DeafToCuts,
-    /// The leader's clock for sessions runs ahead.
+    SnapshotNotSignaled,
+    /// A partitioned node keeps serving clients.
+    PartitionIgnored,
+    /// The leader's session clock runs ahead.
     EarlyExpiry,
     /// Session heartbeats from followers do not reach the leader.
     TouchesLost,
@@ -57,9 +57,9 @@ pub enum Flaw {
 
 /// Commands of one origin that are committed together.
 pub struct Entry {
-    stamp: Stamp,
+    ctx: ApplyContext,
     commands: Vec<u8>,
-    first: u64,
+    first_sequence: u64,
     origin: Origin,
 }
 
@@ -68,204 +68,206 @@ type Touch = (Nanos, usize, Vec<(u8, u64)>);
 
 pub struct World {
     rng: Rng,
-    flaw: Flaw,
+    bug: PlantedBug,
     now: Nanos,
     log: Vec<Entry>,
     nodes: Vec<Node>,
-    clients: Vec<Visitor>,
-    /// The state at the log's end.
-    judge: Machine,
+    clients: Vec<ClientDriver>,
+    /// The reference state machine, which has applied the whole log.
+    reference: Machine,
     leader: usize,
-    led_since: Nanos,
+    leader_since: Nanos,
     /// When a serving node last received bytes from each session.
-    heard: BTreeMap<u64, Nanos>,
+    last_contact: BTreeMap<u64, Nanos>,
     touches: Vec<Touch>,
-    pub tally: Tally,
+    pub stats: SessionStats,
 }
 
 /// Counts events, so that tests can check that a run has covered them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct SessionStats {
     pub replies: u64,
     pub events: u64,
-    pub missed: u64,
-    pub returns: u64,
+    pub missed_events: u64,
+    pub reconnects: u64,
     pub expired: u64,
-    pub jumps: u64,
-    pub cuts: u64,
+    pub snapshot_installs: u64,
+    pub partitions: u64,
     pub leaders: u64,
 }
 
 pub type Verdict = Result<(), String>;
 
-/// Runs one seed. An error names the violated invariant and the time.
-pub fn run(seed: u64, flaw: Flaw) -> Result<Tally, String> {
-    let mut world = World::new(seed, flaw);
-    let told = |world: &World, why: String| format!("seed {seed} at {} ms: {why}", world.now.as_millis());
-    for _ in 0..STORM {
+/// Runs one seed. An error describes the violated invariant and gives the time.
+pub fn run(seed: u64, bug: PlantedBug) -> Result<SessionStats, String> {
+    let mut world = World::new(seed, bug);
+    let with_context =
+        |world: &World, error: String| format!("seed {seed} at {} ms: {error}", world.now.as_millis());
+    for _ in 0..FAULT_STEPS {
         world.inject();
-        world.step().map_err(|why| told(&world, why))?;
+        world.step().map_err(|error| with_context(&world, error))?;
     }
     world.heal();
-    for _ in 0..STORM {
-        world.step().map_err(|why| told(&world, why))?;
+    for _ in 0..FAULT_STEPS {
+        world.step().map_err(|error| with_context(&world, error))?;
     }
-    world.check_rest().map_err(|why| told(&world, why))?;
-    Ok(world.tally)
+    world.check_final_state().map_err(|error| with_context(&world, error))?;
+    Ok(world.stats)
 }
 
 impl World {
-    fn new(seed: u64, flaw: Flaw) -> World {
+    fn new(seed: u64, bug: PlantedBug) -> World {
         let mut rng = Rng::new(seed);
         let mut world = World {
-            flaw,
+            bug,
             now: Nanos(STEP.0),
             log: Vec::new(),
-            nodes: (0..NODES).map(|at| Node::new(at, 1)).collect(),
-            clients: (0..CLIENTS).map(|at| Visitor::new(at, rng.fork())).collect(),
-            judge: Machine::new(),
+            nodes: (0..NODES).map(|index| Node::new(index, 1)).collect(),
+            clients: (0..CLIENTS).map(|index| ClientDriver::new(index, rng.fork())).collect(),
+            reference: Machine::new(),
             leader: 0,
-            led_since: Nanos(0),
-            heard: BTreeMap::new(),
+            leader_since: Nanos(0),
+            last_contact: BTreeMap::new(),
             touches: Vec::new(),
-            tally: Tally::default(),
+            stats: SessionStats::default(),
             rng,
         };
-        world.lead(0);
+        world.make_leader(0);
         world
     }
 
-    fn lead(&mut self, at: usize) {
-        while self.nodes[at].applied < self.log.len() {
-            self.nodes[at].turn(self.now);
-            self.nodes[at].apply_next(&self.log, self.flaw, &mut self.rng);
+    fn make_leader(&mut self, index: usize) {
+        while self.nodes[index].applied < self.log.len() {
+            self.nodes[index].turn(self.now);
+            self.nodes[index].apply_next(&self.log, self.bug, &mut self.rng);
         }
-        self.leader = at;
-        self.led_since = self.now;
+        self.leader = index;
+        self.leader_since = self.now;
         self.touches.clear();
-        self.nodes[at].machine.lead(self.now);
-        self.tally.leaders += 1;
+        self.nodes[index].machine.on_become_leader(self.now);
+        self.stats.leaders += 1;
     }
 
     fn inject(&mut self) {
-        let at = self.rng.below(NODES as u64) as usize;
+        let index = self.rng.below(NODES as u64) as usize;
         if self.rng.chance(0.002) {
-            let cut = !self.nodes[at].cut;
-            if !cut || self.nodes.iter().filter(|node| node.cut).count() == 0 {
-                self.cut(at, cut);
+            let partitioned = !self.nodes[index].partitioned;
+            if !partitioned || self.nodes.iter().filter(|node| node.partitioned).count() == 0 {
+                self.set_partitioned(index, partitioned);
             }
         }
-        if self.rng.chance(0.0008) && !self.nodes[at].cut {
-            self.lead(at);
+        if self.rng.chance(0.0008) && !self.nodes[index].partitioned {
+            self.make_leader(index);
         }
-        if self.rng.chance(0.006) && self.nodes[at].applied < self.log.len() && at != self.leader {
-            self.nodes[at].jump(&mut self.judge, self.log.len(), self.flaw);
-            self.tally.jumps += 1;
+        if self.rng.chance(0.006) && self.nodes[index].applied < self.log.len() && index != self.leader {
+            self.nodes[index].install_snapshot(&mut self.reference, self.log.len(), self.bug);
+            self.stats.snapshot_installs += 1;
         }
-        let slept = self.nodes[at].asleep_until;
-        if self.rng.chance(0.003) && self.now.since(slept) > Nanos::from_millis(300) {
+        let paused_until = self.nodes[index].paused_until;
+        if self.rng.chance(0.003) && self.now.since(paused_until) > Nanos::from_millis(300) {
             let lag = self.rng.below(300);
-            self.nodes[at].asleep_until = self.now.plus(Nanos::from_millis(lag));
+            self.nodes[index].paused_until = self.now.plus(Nanos::from_millis(lag));
         }
     }
 
-    fn cut(&mut self, at: usize, cut: bool) {
-        self.nodes[at].set_cut(cut, self.now, self.flaw);
-        self.tally.cuts += u64::from(cut);
-        if cut && at == self.leader {
-            let other = (at + 1 + self.rng.below(NODES as u64 - 1) as usize) % NODES;
-            self.lead(other);
+    fn set_partitioned(&mut self, index: usize, partitioned: bool) {
+        self.nodes[index].set_partitioned(partitioned, self.now, self.bug);
+        self.stats.partitions += u64::from(partitioned);
+        if partitioned && index == self.leader {
+            let other = (index + 1 + self.rng.below(NODES as u64 - 1) as usize) % NODES;
+            self.make_leader(other);
         }
     }
 
     /// Ends all faults. From now on, clients only keep their sessions alive.
     fn heal(&mut self) {
-        for at in 0..NODES {
-            self.nodes[at].asleep_until = Nanos(0);
-            if self.nodes[at].cut {
-                self.cut(at, false);
+        for index in 0..NODES {
+            self.nodes[index].paused_until = Nanos(0);
+            if self.nodes[index].partitioned {
+                self.set_partitioned(index, false);
             }
         }
-        self.clients.iter_mut().for_each(Visitor::calm);
+        self.clients.iter_mut().for_each(ClientDriver::stop_requests);
     }
 
     fn step(&mut self) -> Verdict {
         self.now = self.now.plus(STEP);
-        for at in 0..CLIENTS {
-            let doors: Vec<usize> = (0..NODES).filter(|&node| self.rng.chance(0.9) || node == 0).collect();
-            let client = &mut self.clients[at];
-            client.act(self.now, &mut self.nodes, &doors, &mut self.heard, &mut self.tally);
+        for index in 0..CLIENTS {
+            let endpoints: Vec<usize> =
+                (0..NODES).filter(|&node| self.rng.chance(0.9) || node == 0).collect();
+            let client = &mut self.clients[index];
+            client.step(self.now, &mut self.nodes, &endpoints, &mut self.last_contact, &mut self.stats);
         }
-        for at in 0..NODES {
-            self.turn(at)?;
+        for index in 0..NODES {
+            self.turn(index)?;
         }
-        self.take_touches();
+        self.deliver_touches();
         self.expire()?;
-        for at in 0..CLIENTS {
-            let Some((node, slot)) = self.clients[at].seat else { continue };
-            let (bytes, closed) = self.nodes[node].take(slot);
-            if self.nodes[node].is_surely_cut(self.now) && !bytes.is_empty() {
-                return Err(format!("node {node} is cut off and speaks to client {at}"));
+        for index in 0..CLIENTS {
+            let Some((node, slot)) = self.clients[index].connection else { continue };
+            let (bytes, closed) = self.nodes[node].take_output(slot);
+            if self.nodes[node].should_know_of_partition(self.now) && !bytes.is_empty() {
+                return Err(format!("node {node} is cut off and speaks to client {index}"));
             }
-            let judge = &self.judge;
-            let lives = |session: u64| judge.tree().has_session(session);
-            self.clients[at].hear(&bytes, closed, self.now, lives, &mut self.tally)?;
+            let reference = &self.reference;
+            let is_alive = |session: u64| reference.tree().has_session(session);
+            self.clients[index].receive(&bytes, closed, self.now, is_alive, &mut self.stats)?;
         }
         Ok(())
     }
 
-    fn turn(&mut self, at: usize) -> Verdict {
-        let node = &mut self.nodes[at];
-        if node.asleep_until > self.now {
+    fn turn(&mut self, index: usize) -> Verdict {
+        let node = &mut self.nodes[index];
+        if node.paused_until > self.now {
             return Ok(());
         }
         node.turn(self.now);
-        let reaches = !node.cut;
-        if reaches {
-            for intake in std::mem::take(&mut node.unconfirmed) {
+        let is_connected = !node.partitioned;
+        if is_connected {
+            for proposals in std::mem::take(&mut node.pending_proposals) {
                 // A leader change can append commands twice. The state machines drop the duplicates.
-                let twice = self.rng.chance(0.02);
-                for _ in 0..=usize::from(twice) {
-                    self.decide(intake.origin, intake.first, intake.commands.clone());
+                let is_duplicated = self.rng.chance(0.02);
+                for _ in 0..=usize::from(is_duplicated) {
+                    self.commit(proposals.origin, proposals.first_sequence, proposals.commands.clone());
                 }
             }
         }
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[index];
         let delay = Nanos::from_millis(self.rng.below(20));
-        for ids in std::mem::take(&mut node.touched) {
-            if reaches && !(self.flaw == Flaw::TouchesLost && at != self.leader) {
-                self.touches.push((self.now.plus(delay), at, ids));
+        for ids in std::mem::take(&mut node.pending_touches) {
+            if is_connected && !(self.bug == PlantedBug::TouchesLost && index != self.leader) {
+                self.touches.push((self.now.plus(delay), index, ids));
             }
         }
-        let upto = match self.rng.chance(0.8) {
+        let apply_count = match self.rng.chance(0.8) {
             true => self.rng.below(4) as usize,
             false => 0,
         };
-        if reaches {
-            for _ in 0..upto {
-                self.nodes[at].apply_next(&self.log, self.flaw, &mut self.rng);
+        if is_connected {
+            for _ in 0..apply_count {
+                self.nodes[index].apply_next(&self.log, self.bug, &mut self.rng);
             }
         }
-        let end = self.log.len();
-        self.nodes[at].answer(reaches, end);
+        let log_len = self.log.len();
+        self.nodes[index].serve_reads(is_connected, log_len);
         Ok(())
     }
 
     /// Appends commands to the log and applies them to the reference state.
-    fn decide(&mut self, origin: Origin, first: u64, commands: Vec<u8>) {
-        let stamp = Stamp {
+    fn commit(&mut self, origin: Origin, first_sequence: u64, commands: Vec<u8>) {
+        let ctx = ApplyContext {
             index: quorate_base::Index(self.log.len() as u64 + 1),
             wall_ms: 1_700_000_000_000 + self.now.as_millis(),
             ticks: self.now,
-            ..Stamp::default()
+            ..ApplyContext::default()
         };
-        for command in Command::all(&commands) {
-            let mut effects = Effects::of(true);
-            let mut done = self.judge.apply(&stamp, &command, true, &mut effects);
-            while done == Ok(Applied::Again) {
-                done = self.judge.apply(&stamp, &command, true, &mut effects);
+        for command in Command::decode_all(&commands) {
+            let mut effects = Effects::new(true);
+            let mut result = self.reference.apply(&ctx, &command, true, &mut effects);
+            while result == Ok(ApplyResult::Pending) {
+                result = self.reference.apply(&ctx, &command, true, &mut effects);
             }
-            assert!(matches!(done, Ok(Applied::Done | Applied::Dropped(_))), "{done:?}");
+            assert!(matches!(result, Ok(ApplyResult::Done | ApplyResult::Dropped(_))), "{result:?}");
             // A handshake in the log counts as a heartbeat.
             let id = match command.envelope.kind {
                 kind::OPEN_SESSION => effects.reply.get(12..20),
@@ -273,25 +275,25 @@ impl World {
                 _ => None,
             };
             if let Some(id) = id.and_then(|id| id.try_into().ok()) {
-                self.heard.insert(u64::from_be_bytes(id), self.now);
+                self.last_contact.insert(u64::from_be_bytes(id), self.now);
             }
         }
-        self.log.push(Entry { stamp, commands, first, origin });
+        self.log.push(Entry { ctx, commands, first_sequence, origin });
     }
 
-    fn take_touches(&mut self) {
+    fn deliver_touches(&mut self) {
         let (now, leader) = (self.now, self.leader);
-        let (due, later): (Vec<_>, Vec<_>) =
+        let (arrived, pending): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.touches).into_iter().partition(|touch| touch.0 <= now);
-        self.touches = later;
-        for (_, from, mut ids) in due {
-            ids.retain(|&(realm, id)| !self.nodes[leader].machine.touch(realm, id, now));
-            if ids.is_empty() || self.nodes[from].cut {
+        self.touches = pending;
+        for (_, from, mut ids) in arrived {
+            ids.retain(|&(realm, id)| !self.nodes[leader].machine.keep_alive(realm, id, now));
+            if ids.is_empty() || self.nodes[from].partitioned {
                 continue;
             }
             // A lagging leader may not know these sessions yet, so it retries later.
             match self.nodes[leader].applied == self.log.len() {
-                true => self.nodes[from].gone(ids),
+                true => self.nodes[from].notify_expired(ids),
                 false => self.touches.push((now, from, ids)),
             }
         }
@@ -300,46 +302,49 @@ impl World {
     /// Runs the leader's session timers and checks each expiry against the session's last contact with a server.
     fn expire(&mut self) -> Verdict {
         let leader = &mut self.nodes[self.leader];
-        if leader.asleep_until > self.now || leader.applied < self.log.len() {
+        if leader.paused_until > self.now || leader.applied < self.log.len() {
             return Ok(());
         }
-        let ahead = if self.flaw == Flaw::EarlyExpiry { Nanos::from_millis(500) } else { Nanos(0) };
+        let clock_skew = if self.bug == PlantedBug::EarlyExpiry { Nanos::from_millis(500) } else { Nanos(0) };
         let mut commands = Vec::new();
-        leader.machine.due(self.now.plus(ahead), 16, &mut commands);
+        leader.machine.poll_due_commands(self.now.plus(clock_skew), 16, &mut commands);
         if commands.is_empty() {
             return Ok(());
         }
         let timeout = Nanos::from_millis(TIMEOUT_MS as u64);
-        for command in Command::all(&commands) {
+        for command in Command::decode_all(&commands) {
             let Envelope { realm, .. } = command.envelope;
             let (true, Ok(id)) = (realm == RealmId::Tree as u8, command.payload.try_into()) else { continue };
             let id = u64::from_be_bytes(id);
-            let heard = self.heard.get(&id).copied().unwrap_or(Nanos(0));
-            if self.now.since(heard) < timeout {
-                let span = self.now.since(heard).as_millis();
-                return Err(format!("session {id:x} expires {span} ms after its last contact"));
+            let last_contact = self.last_contact.get(&id).copied().unwrap_or(Nanos(0));
+            if self.now.since(last_contact) < timeout {
+                let elapsed_ms = self.now.since(last_contact).as_millis();
+                return Err(format!("session {id:x} expires {elapsed_ms} ms after its last contact"));
             }
-            let due = heard.max(self.led_since).plus(timeout);
+            let deadline = last_contact.max(self.leader_since).plus(timeout);
             // Allow for a leader that was paused.
-            if self.now.since(due) > LATE.plus(Nanos::from_millis(320)) {
-                return Err(format!("session {id:x} expires {} ms late", self.now.since(due).as_millis()));
+            if self.now.since(deadline) > EXPIRY_TOLERANCE.plus(Nanos::from_millis(320)) {
+                return Err(format!(
+                    "session {id:x} expires {} ms late",
+                    self.now.since(deadline).as_millis()
+                ));
             }
-            self.tally.expired += 1;
+            self.stats.expired += 1;
         }
-        self.decide(Origin::default(), 0, commands);
-        self.judge.tree().audit()
+        self.commit(Origin::default(), 0, commands);
+        self.reference.tree().check_invariants()
     }
 
     /// Checks at the end of the run that no znode has changed without firing its watches.
-    fn check_rest(&self) -> Verdict {
-        self.judge.tree().audit()?;
-        for Visitor { client, .. } in &self.clients {
-            for (path, seen) in client.watched() {
-                let stands = self.judge.tree().mzxid(path.as_bytes());
-                if stands != Some(seen) {
+    fn check_final_state(&self) -> Verdict {
+        self.reference.tree().check_invariants()?;
+        for ClientDriver { client, .. } in &self.clients {
+            for (path, watch_zxid) in client.pending_watches() {
+                let current_zxid = self.reference.tree().mzxid(path.as_bytes());
+                if current_zxid != Some(watch_zxid) {
                     return Err(format!(
-                        "client {}'s watch of {path} was set at zxid {seen}, the node is at {stands:?}, and no event came",
-                        client.at
+                        "client {}'s watch of {path} was set at zxid {watch_zxid}, the node is at {current_zxid:?}, and no event came",
+                        client.index
                     ));
                 }
             }
@@ -353,37 +358,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_keep_their_promises() {
-        let mut sum = Tally::default();
+    fn session_invariants_hold() {
+        let mut total = SessionStats::default();
         for seed in 1..=12 {
-            let tally = run(seed, Flaw::None).unwrap();
-            sum.replies += tally.replies;
-            sum.events += tally.events;
-            sum.missed += tally.missed;
-            sum.returns += tally.returns;
-            sum.expired += tally.expired;
-            sum.jumps += tally.jumps;
-            sum.cuts += tally.cuts;
+            let stats = run(seed, PlantedBug::None).unwrap();
+            total.replies += stats.replies;
+            total.events += stats.events;
+            total.missed_events += stats.missed_events;
+            total.reconnects += stats.reconnects;
+            total.expired += stats.expired;
+            total.snapshot_installs += stats.snapshot_installs;
+            total.partitions += stats.partitions;
         }
-        assert!(sum.replies > 20_000 && sum.events > 1_000 && sum.returns > 200, "{sum:?}");
-        assert!(sum.missed > 20 && sum.expired > 20 && sum.jumps > 20 && sum.cuts > 50, "{sum:?}");
+        assert!(total.replies > 20_000 && total.events > 1_000 && total.reconnects > 200, "{total:?}");
+        assert!(
+            total.missed_events > 20
+                && total.expired > 20
+                && total.snapshot_installs > 20
+                && total.partitions > 50,
+            "{total:?}"
+        );
     }
 
     #[test]
-    fn every_flaw_is_found() {
-        let flaws = [
-            (Flaw::RepliesFirst, "before its event"),
-            (Flaw::ChangeLost, ""),
-            (Flaw::ReadsLate, ""),
-            (Flaw::JumpUntold, ""),
-            (Flaw::DeafToCuts, "is cut off and speaks"),
-            (Flaw::EarlyExpiry, "after its last contact"),
-            (Flaw::TouchesLost, "after its last contact"),
+    fn every_planted_bug_is_detected() {
+        let bugs = [
+            (PlantedBug::RepliesFirst, "before its event"),
+            (PlantedBug::ChangeLost, ""),
+            (PlantedBug::ReadsLate, ""),
+            (PlantedBug::SnapshotNotSignaled, ""),
+            (PlantedBug::PartitionIgnored, "is cut off and speaks"),
+            (PlantedBug::EarlyExpiry, "after its last contact"),
+            (PlantedBug::TouchesLost, "after its last contact"),
         ];
-        for (flaw, word) in flaws {
-            let found = (1..=12).find_map(|seed| run(seed, flaw).err());
-            let why = found.unwrap_or_else(|| panic!("{flaw:?} is not found"));
-            assert!(why.contains(word), "{flaw:?}: {why}");
+        for (bug, expected) in bugs {
+            let failure = (1..=12).find_map(|seed| run(seed, bug).err());
+            let error = failure.unwrap_or_else(|| panic!("{bug:?} is not found"));
+            assert!(error.contains(expected), "{bug:?}: {error}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The simulator's event loop: a heap of events ordered by virtual time, and their handlers.
 //!
-//! A run has three phases. During the storm, faults are injected, and no acknowledged write may be lost. During healing, the
-//! faults have ended, and the cluster must serve clients again within a time limit. During rest, the clients stop, and all
-//! members must converge to the same state.
+//! A run has three main phases. In the fault phase, faults are injected, and no acknowledged write may be lost. In the healing
+//! phase, the faults have ended, and the cluster must serve clients again within a time limit. In the converging phase, the
+//! clients stop, and all members must reach the same state.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -10,72 +10,75 @@ use std::collections::{BinaryHeap, VecDeque};
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
 use quorate_journal as journal;
 
-use crate::atlas::Atlas;
+use crate::atlas::FaultAtlas;
 use crate::callers::Callers;
 use crate::callers::first_seconds::FirstSeconds;
-use crate::clients::{Clients, Manners};
+use crate::clients::{ClientOptions, Clients};
 use crate::disk::VirtualDisk;
 use crate::epilogue::Epilogue;
-use crate::faults::Swarm;
-use crate::inject::Undo;
-use crate::machine::{CLUSTER, Clock, Machine, News, VirtualPorts};
-use crate::net::{NetNews, NetWork, VirtualNet, address, as_caller, as_guest, as_stranger, caller, guest};
+use crate::faults::SwarmConfig;
+use crate::inject::FaultStep;
+use crate::machine::{CLUSTER, Clock, IoEvent, Machine, VirtualPorts};
+use crate::net::{
+    NetTask, OwnedNetEvent, VirtualNet, address, as_caller, as_outsider, as_session_client, caller_id,
+    session_client_id,
+};
 use crate::oracles::Oracles;
+use crate::outsiders::{FORGED_EPOCH_MIN, Outsiders};
 use crate::phases::Phase;
-use crate::probes::Knock;
-use crate::run::Scheme;
-use crate::schemes::{Blow, Trap};
-use crate::sessions::guests::Guests;
-use crate::strangers::{ABSURD, Strangers};
-use crate::tally::Tally;
+use crate::probes::PendingProbe;
+use crate::run::Scenario;
+use crate::sessions::cluster_clients::SessionClients;
+use crate::stats::Stats;
+use crate::targeted_faults::{FaultAction, Trap};
 use crate::verdict::describe;
 
 /// A node that runs more turns than this without sleeping is in a busy loop.
 const SPINS_MAX: u32 = 20_000;
-/// Mixed into the seed, so that worlds with guests differ from plain worlds.
-const GUESTS: u64 = 0x7a6b << 32;
+/// Mixed into the seed, so that worlds with session clients differ from plain worlds.
+const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
 /// Mixed into the seed of worlds with callers.
-const CALLERS: u64 = 0x6b76 << 32;
-/// The number of extra machines that may join the founding members.
-pub const SPARES: u8 = 2;
+const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
+/// The number of extra machines that may join the initial members.
+pub const SPARE_MACHINES: u8 = 2;
 
 #[derive(Debug)]
 pub enum Event {
-    Turn { node: NodeId, life: u64, due: Nanos },
-    Disk { node: NodeId, life: u64, operation: u64 },
-    Net(NetWork),
+    Turn { node: NodeId, boot: u64, due_at: Nanos },
+    Disk { node: NodeId, boot: u64, operation: u64 },
+    Net(NetTask),
     Client(usize),
-    Guest(usize),
+    SessionClient(usize),
     Caller(usize),
-    Stranger(usize),
-    Knock { node: NodeId, life: u64, knock: Box<Knock> },
-    HangUp(usize, ConnId),
+    Outsider(usize),
+    Probe { node: NodeId, boot: u64, probe: Box<PendingProbe> },
+    Disconnect(usize, ConnId),
     Fault,
-    Undo(Undo),
-    Start { node: NodeId, life: u64 },
-    Resume { node: NodeId, life: u64 },
-    Strike { node: NodeId, life: u64, blow: Blow },
-    StrikeLeader(Blow),
-    Agenda,
+    FaultStep(FaultStep),
+    Start { node: NodeId, boot: u64 },
+    Resume { node: NodeId, boot: u64 },
+    TargetedFault { node: NodeId, boot: u64, action: FaultAction },
+    LeaderFault(FaultAction),
+    MemberChanges,
     FirstSeconds,
 }
 
 /// A scheduled event. Ordered by time, then by a random tie-breaker, then by insertion.
-struct Entry(Reverse<(Nanos, u32, u64)>, Event);
+struct ScheduledEvent(Reverse<(Nanos, u32, u64)>, Event);
 
-impl PartialEq for Entry {
-    fn eq(&self, other: &Entry) -> bool {
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
         self.0 == other.0
     }
 }
-impl Eq for Entry {}
-impl PartialOrd for Entry {
-    fn partial_cmp(&self, other: &Entry) -> Option<std::cmp::Ordering> {
+impl Eq for ScheduledEvent {}
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for Entry {
-    fn cmp(&self, other: &Entry) -> std::cmp::Ordering {
+impl Ord for ScheduledEvent {
+    fn cmp(&self, other: &ScheduledEvent) -> std::cmp::Ordering {
         self.0.cmp(&other.0)
     }
 }
@@ -86,48 +89,48 @@ pub struct Trace {
     pub hash: u64,
     pub print: bool,
     /// The last printed state of each node.
-    shown: [String; 16],
+    last_printed: [String; 16],
 }
 
 impl Trace {
-    fn take(&mut self, number: u64) {
+    fn mix(&mut self, number: u64) {
         self.hash = (self.hash.rotate_left(5) ^ number).wrapping_mul(0x517c_c1b7_2722_0a95);
     }
 }
 
 pub struct World {
     pub seed: u64,
-    pub swarm: Swarm,
+    pub swarm: SwarmConfig,
     pub now: Nanos,
-    heap: BinaryHeap<Entry>,
-    count: u64,
-    /// Draws tie-breakers and the duration of turns.
+    heap: BinaryHeap<ScheduledEvent>,
+    event_sequence: u64,
+    /// The generator for tie-breakers and the duration of turns.
     pub(super) rng: Rng,
-    /// Draws faults and their timing.
-    pub dice: Rng,
+    /// The generator for faults and their timing.
+    pub fault_rng: Rng,
     pub machines: Vec<Machine>,
     pub net: VirtualNet,
     pub clients: Clients,
-    pub guests: Option<Box<Guests>>,
+    pub session_clients: Option<Box<SessionClients>>,
     pub callers: Option<Box<Callers>>,
     pub first_seconds: Option<Box<FirstSeconds>>,
-    pub strangers: Option<Strangers>,
+    pub outsiders: Option<Outsiders>,
     pub oracles: Oracles,
-    pub tally: Tally,
+    pub stats: Stats,
     pub trace: Trace,
     pub phase: Phase,
-    pub(super) since: Nanos,
-    pub(super) since_storm: Nanos,
-    pub(super) acked_before: u64,
-    /// The highest feature level that any node has been at.
-    pub level: u16,
-    /// Pending membership changes, in order.
-    pub agenda: VecDeque<(NodeId, Option<Role>)>,
+    pub(super) phase_started_at: Nanos,
+    pub(super) faults_ended_at: Nanos,
+    pub(super) acked_before_phase: u64,
+    /// The highest feature level that any node has reached.
+    pub feature_level: u16,
+    /// Pending membership changes, in order. Each gives a node's new role, or `None` to remove the node.
+    pub pending_changes: VecDeque<(NodeId, Option<Role>)>,
     /// The node whose last batch was corrupted. The other disks must not fail, as one may hold the only copy (seed 9313).
-    pub(super) rotted: Option<NodeId>,
+    pub(super) corrupted_node: Option<NodeId>,
     /// Clients start no operations before this time.
     pub quiet_until: Nanos,
-    /// Faults that wait for a node to reach a given moment.
+    /// Faults that wait for a node to reach a `Trigger`.
     pub traps: Vec<Trap>,
     pub epilogue: Epilogue,
     pub failure: Option<String>,
@@ -136,71 +139,72 @@ pub struct World {
 impl World {
     pub fn new(seed: u64) -> World {
         let mut rng = Rng::new(seed);
-        let swarm = Swarm::draw(&mut rng);
-        World::of(seed, swarm, rng)
+        let swarm = SwarmConfig::random(&mut rng);
+        World::from_swarm(seed, swarm, rng)
     }
 
-    /// Creates a world with guests: ZooKeeper clients that test sessions.
-    pub fn with_guests(seed: u64) -> World {
-        let mut rng = Rng::new(seed ^ GUESTS);
-        let swarm = Guests::swarm(&mut rng);
-        let guests = Guests::new(&mut rng, &swarm);
-        let mut world = World::of(seed, swarm, rng);
-        for at in 0..guests.len() {
-            world.net.start(guest(at));
-            world.schedule(Nanos::from_millis(300), Event::Guest(at));
+    /// Creates a world with ZooKeeper clients that test sessions.
+    pub fn with_session_clients(seed: u64) -> World {
+        let mut rng = Rng::new(seed ^ SESSIONS_SEED_SALT);
+        let swarm = SessionClients::random_swarm(&mut rng);
+        let session_clients = SessionClients::new(&mut rng, &swarm);
+        let mut world = World::from_swarm(seed, swarm, rng);
+        for index in 0..session_clients.len() {
+            world.net.start(session_client_id(index));
+            world.schedule(Nanos::from_millis(300), Event::SessionClient(index));
         }
-        world.guests = Some(Box::new(guests));
+        world.session_clients = Some(Box::new(session_clients));
         world
     }
 
-    /// Creates a world with callers: native clients and, depending on `scheme`, clients of other doors.
-    pub fn with_callers(seed: u64, scheme: Scheme) -> World {
-        let mut rng = Rng::new(seed ^ CALLERS);
-        let mut swarm = Callers::swarm(&mut rng);
-        swarm.has_keepers = matches!(scheme, Scheme::Realms | Scheme::Cores) && seed % 3 == 2;
-        swarm.cores = if scheme == Scheme::Cores { *rng.pick(&[3, 8]) } else { 1 };
-        (swarm.has_etcds, swarm.has_consuls) = (scheme == Scheme::Etcd, scheme == Scheme::Consul);
-        if scheme == Scheme::FirstSeconds {
+    /// Creates a world with callers: native clients and, depending on `scenario`, clients of other doors.
+    pub fn with_callers(seed: u64, scenario: Scenario) -> World {
+        let mut rng = Rng::new(seed ^ CALLERS_SEED_SALT);
+        let mut swarm = Callers::random_swarm(&mut rng);
+        swarm.has_zk_clients = matches!(scenario, Scenario::Realms | Scenario::Cores) && seed % 3 == 2;
+        swarm.cores = if scenario == Scenario::Cores { *rng.pick(&[3, 8]) } else { 1 };
+        (swarm.has_etcd_clients, swarm.has_consul_clients) =
+            (scenario == Scenario::Etcd, scenario == Scenario::Consul);
+        if scenario == Scenario::FirstSeconds {
             swarm.for_first_seconds();
         }
         let callers = Callers::new(&mut rng, &swarm);
-        let mut world = World::of(seed, swarm, rng);
-        for at in callers.machines() {
-            world.net.start(caller(at));
-            world.schedule(Nanos::from_millis(100), Event::Caller(at));
+        let mut world = World::from_swarm(seed, swarm, rng);
+        for index in callers.machines() {
+            world.net.start(caller_id(index));
+            world.schedule(Nanos::from_millis(100), Event::Caller(index));
         }
         world.callers = Some(Box::new(callers));
         world
     }
 
-    /// A world with these faults and sizes.
-    pub fn of(seed: u64, mut swarm: Swarm, mut rng: Rng) -> World {
-        if crate::faults::STARVED.contains(&seed) {
-            swarm.starve();
+    /// Creates a world with the faults and parameters in `swarm`.
+    pub fn from_swarm(seed: u64, mut swarm: SwarmConfig, mut rng: Rng) -> World {
+        if crate::faults::NO_MEMORY_SEEDS.contains(&seed) {
+            swarm.zero_memory_budget();
         }
         let members = swarm.voters;
         let mut net = VirtualNet::new(rng.fork());
-        net.weather = swarm.weather.clone();
+        net.options = swarm.net_options.clone();
         let nodes: Vec<NodeId> = (1..=members).map(NodeId).collect();
-        let manners = Manners {
+        let client_options = ClientOptions {
             count: rng.between(4, 24) as usize,
             registers: rng.between(1, 6) as u32,
-            reads: 0.1 + 0.6 * rng.unit(),
-            swaps: rng.unit(),
-            local: 0.3 * rng.unit(),
-            rest_us: 1 << rng.between(2, 14),
+            read_chance: 0.1 + 0.6 * rng.next_f64(),
+            swap_chance: rng.next_f64(),
+            local_read_chance: 0.3 * rng.next_f64(),
+            think_time_us: 1 << rng.between(2, 14),
             timeout: Nanos::from_millis(rng.between(200, 2_000)),
-            resends: if rng.chance(0.5) { rng.unit() } else { 0.0 },
+            retry_chance: if rng.chance(0.5) { rng.next_f64() } else { 0.0 },
         };
-        let clients = Clients::new(rng.fork(), manners, &nodes);
-        let machines = (1..=members + SPARES)
+        let clients = Clients::new(rng.fork(), client_options, &nodes);
+        let machines = (1..=members + SPARE_MACHINES)
             .map(|id| {
-                let atlas = Atlas::of(NodeId(id), members, seed, swarm.cursed);
+                let atlas = FaultAtlas::new(NodeId(id), members, seed, swarm.wipeable_node);
                 let mut disk = VirtualDisk::new(rng.fork(), atlas);
-                disk.habits = swarm.habits.clone();
+                disk.options = swarm.disk_options.clone();
                 let mut machine = Machine::new(NodeId(id), disk, Clock::new(Nanos(rng.below(1 << 40))));
-                machine.wanted = id <= members;
+                machine.should_run = id <= members;
                 machine
             })
             .collect();
@@ -208,57 +212,58 @@ impl World {
             seed,
             now: Nanos(1),
             heap: BinaryHeap::new(),
-            count: 0,
-            dice: rng.fork(),
+            event_sequence: 0,
+            fault_rng: rng.fork(),
             rng,
             machines,
             net,
             clients,
-            guests: None,
+            session_clients: None,
             callers: None,
             first_seconds: None,
-            strangers: None,
+            outsiders: None,
             oracles: Oracles::default(),
-            tally: Tally::default(),
+            stats: Stats::default(),
             trace: Trace::default(),
-            phase: Phase::Storm,
-            since: Nanos(0),
-            since_storm: Nanos(0),
-            acked_before: 0,
-            level: 1,
-            agenda: VecDeque::new(),
-            rotted: None,
+            phase: Phase::Faults,
+            phase_started_at: Nanos(0),
+            faults_ended_at: Nanos(0),
+            acked_before_phase: 0,
+            feature_level: 1,
+            pending_changes: VecDeque::new(),
+            corrupted_node: None,
             quiet_until: Nanos(0),
             traps: Vec::new(),
             epilogue: Epilogue::default(),
             failure: None,
             swarm,
         };
-        world.found();
+        world.bootstrap();
         world
     }
 
-    /// Formats the founding members' disks and starts everything.
-    fn found(&mut self) {
-        // In half of the worlds, the initial configuration names the founders' incarnations. Otherwise the founders must exchange
-        // them.
-        let named = self.seed % 4 < 2 || self.swarm.has_strangers;
-        let founder = |id: NodeId| {
-            let incarnation = if named { self.next_incarnation(id) } else { Incarnation::OPEN };
+    /// Formats the initial members' disks, and schedules the start of the nodes, the clients and the faults.
+    fn bootstrap(&mut self) {
+        // In half of the worlds, the initial configuration lists the members' incarnations. Otherwise the members must exchange
+        // them during bootstrap.
+        let pins_incarnations = self.seed % 4 < 2 || self.swarm.has_outsiders;
+        let initial_member = |id: NodeId| {
+            let incarnation =
+                if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
             Member::new(id, incarnation, Role::Voter, address(id).to_string())
         };
-        let config = Membership::new((1..=self.swarm.voters).map(NodeId).map(founder).collect());
+        let config = Membership::new((1..=self.swarm.voters).map(NodeId).map(initial_member).collect());
         for id in (1..=self.swarm.voters).map(NodeId) {
             self.format(id, config.clone());
-            let after = Nanos(self.dice.below(5_000_000));
-            self.start_after(id, after);
+            let delay = Nanos(self.fault_rng.below(5_000_000));
+            self.start_after(id, delay);
         }
         for client in 0..self.clients.len() {
-            let at = Nanos(self.dice.below(200_000_000));
-            self.schedule(at, Event::Client(client));
+            let client_delay = Nanos(self.fault_rng.below(200_000_000));
+            self.schedule(client_delay, Event::Client(client));
         }
-        self.schedule(Nanos::from_millis(50), Event::Agenda);
-        self.next_fault();
+        self.schedule(Nanos::from_millis(50), Event::MemberChanges);
+        self.schedule_next_fault();
     }
 
     /// Formats a new disk for a member. A joining member gets an empty configuration.
@@ -266,16 +271,16 @@ impl World {
         let params = self.swarm.params;
         let incarnation = self.next_incarnation(node);
         // The first boot count may be lower than the previous disk's, as if the clock had gone back.
-        let life = BootCount(incarnation.0 >> 20);
-        let former = std::mem::replace(&mut self.machine(node).incarnation, incarnation);
-        self.note_former(MemberId { id: node, incarnation: former });
+        let boot = BootCount(incarnation.0 >> 20);
+        let previous = std::mem::replace(&mut self.machine(node).incarnation, incarnation);
+        self.record_former_member(MemberId { id: node, incarnation: previous });
         let disk = &mut self.machine(node).disk;
         disk.wipe();
-        let habits = std::mem::take(&mut disk.habits);
-        journal::format(disk, CLUSTER, MemberId { id: node, incarnation }, config, life, &params)
+        let options = std::mem::take(&mut disk.options);
+        journal::format(disk, CLUSTER, MemberId { id: node, incarnation }, config, boot, &params)
             .expect("an honest, empty disk takes a format");
-        disk.habits = habits;
-        disk.notes.incarnation = incarnation;
+        disk.options = options;
+        disk.durability.incarnation = incarnation;
     }
 
     /// The incarnation that a disk gets if it is formatted now.
@@ -291,30 +296,30 @@ impl World {
     /// The node with the highest epoch among those that consider themselves the leader.
     pub fn leader(&self) -> Option<NodeId> {
         let replicas = self.machines.iter().filter_map(|m| Some(m.process.as_ref()?.core.order.replica()));
-        replicas.filter(|r| r.is_leader()).max_by_key(|r| r.promised()).map(|r| r.me())
+        replicas.filter(|r| r.is_leader()).max_by_key(|r| r.promised()).map(|r| r.node_id())
     }
 
     /// The nodes that a client may connect to.
-    pub(super) fn doors(&self) -> Vec<NodeId> {
-        self.machines.iter().filter(|machine| machine.wanted).map(|machine| machine.id).collect()
+    pub(super) fn endpoints(&self) -> Vec<NodeId> {
+        self.machines.iter().filter(|machine| machine.should_run).map(|machine| machine.id).collect()
     }
 
-    pub fn schedule(&mut self, after: Nanos, event: Event) {
-        let at = self.now.plus(after);
-        self.count += 1;
-        let tie = self.rng.next_u64() as u32;
-        self.heap.push(Entry(Reverse((at, tie, self.count)), event));
+    pub fn schedule(&mut self, delay: Nanos, event: Event) {
+        let time = self.now.plus(delay);
+        self.event_sequence += 1;
+        let tie_breaker = self.rng.next_u64() as u32;
+        self.heap.push(ScheduledEvent(Reverse((time, tie_breaker, self.event_sequence)), event));
     }
 
-    pub fn fail(&mut self, why: String) {
+    pub fn fail(&mut self, error: String) {
         if self.failure.is_none() {
-            self.failure = Some(why);
+            self.failure = Some(error);
         }
     }
 
-    pub fn say(&self, what: impl FnOnce() -> String) {
+    pub fn log(&self, message: impl FnOnce() -> String) {
         if self.trace.print {
-            println!("{:>14.6} {}", self.now.0 as f64 / 1e9, what());
+            println!("{:>14.6} {}", self.now.0 as f64 / 1e9, message());
         }
     }
 
@@ -325,198 +330,204 @@ impl World {
 
     /// Handles the next event. Returns false when the run has ended.
     pub fn step(&mut self) -> bool {
-        let Some(Entry(Reverse((at, ..)), event)) = self.heap.pop() else {
+        let Some(ScheduledEvent(Reverse((time, ..)), event)) = self.heap.pop() else {
             self.fail("nothing is left to happen".into());
             return false;
         };
-        self.now = self.now.max(at);
-        self.tally.events += 1;
-        self.trace.take(self.now.0);
-        self.happen(event);
-        self.gather();
-        self.watch_links();
-        self.advance();
-        self.phase != Phase::Over && self.failure.is_none()
+        self.now = self.now.max(time);
+        self.stats.events += 1;
+        self.trace.mix(self.now.0);
+        self.handle_event(event);
+        self.schedule_io();
+        self.track_partitions();
+        self.advance_phase();
+        self.phase != Phase::Finished && self.failure.is_none()
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Turn { node, life, due } => {
+            Event::Turn { node, boot, due_at } => {
                 let machine = self.machine(node);
-                if machine.life == life && machine.wake == due {
+                if machine.boot == boot && machine.wake_at == due_at {
                     self.turn(node);
                 }
             }
-            Event::Disk { node, life, operation } => {
+            Event::Disk { node, boot, operation } => {
                 let machine = self.machine(node);
-                if machine.life == life
-                    && let Some(news) = machine.disk.complete(operation)
+                if machine.boot == boot
+                    && let Some(io_event) = machine.disk.complete(operation)
                 {
-                    self.trace.take(operation);
-                    self.tell(node, News::Disk(news));
+                    self.trace.mix(operation);
+                    self.deliver(node, IoEvent::Disk(io_event));
                 }
             }
-            Event::Net(work) => {
+            Event::Net(task) => {
                 self.net.now = self.now;
-                if let Some((node, news)) = self.net.fire(work) {
-                    self.trace.take(u64::from(node.0));
-                    match (as_guest(node), as_caller(node), as_stranger(node)) {
-                        (Some(at), ..) => self.tell_guest(at, news),
-                        (_, Some(at), _) => self.tell_reader_or_caller(at, news),
-                        (.., Some(at)) => self.tell_stranger(at, news),
-                        _ => self.tell(node, News::Net(news)),
+                if let Some((node, io_event)) = self.net.run_task(task) {
+                    self.trace.mix(u64::from(node.0));
+                    match (as_session_client(node), as_caller(node), as_outsider(node)) {
+                        (Some(index), ..) => self.on_session_client_event(index, io_event),
+                        (_, Some(index), _) => self.deliver_to_reader_or_caller(index, io_event),
+                        (.., Some(index)) => self.on_outsider_event(index, io_event),
+                        _ => self.deliver(node, IoEvent::Net(io_event)),
                     }
                 }
             }
             Event::Client(client) => self.step_client(client),
-            Event::Guest(at) => self.step_guest(at),
-            Event::Caller(at) => self.step_caller(at),
+            Event::SessionClient(index) => self.step_session_client(index),
+            Event::Caller(index) => self.step_caller(index),
             Event::FirstSeconds => self.step_first_seconds(),
-            Event::Stranger(at) => self.step_stranger(at),
-            Event::Knock { node, life, knock } if self.machine(node).life == life => self.knock(node, *knock),
-            Event::Knock { .. } => {}
-            Event::HangUp(at, conn) => self.leave_node(at, conn),
+            Event::Outsider(index) => self.step_outsider(index),
+            Event::Probe { node, boot, probe } if self.machine(node).boot == boot => {
+                self.complete_probe(node, *probe)
+            }
+            Event::Probe { .. } => {}
+            Event::Disconnect(index, conn) => self.disconnect_outsider(index, conn),
             Event::Fault => {
-                if self.phase == Phase::Storm {
-                    if !self.play_outage() {
+                if self.phase == Phase::Faults {
+                    if !self.step_outage() {
                         self.inject();
                     }
-                    self.next_fault();
+                    self.schedule_next_fault();
                 }
             }
-            Event::Undo(undo) => self.undo(undo),
-            Event::Start { node, life } => {
+            Event::FaultStep(step) => self.run_fault_step(step),
+            Event::Start { node, boot } => {
                 let machine = self.machine(node);
-                if machine.life == life && machine.process.is_none() && machine.wanted {
+                if machine.boot == boot && machine.process.is_none() && machine.should_run {
                     self.start(node);
                 }
             }
-            Event::Resume { node, life } => {
+            Event::Resume { node, boot } => {
                 let now = self.now;
                 let machine = self.machine(node);
-                if machine.life == life && machine.paused_until <= now {
-                    for news in std::mem::take(&mut machine.backlog) {
-                        self.tell(node, news);
+                if machine.boot == boot && machine.paused_until <= now {
+                    for io_event in std::mem::take(&mut machine.backlog) {
+                        self.deliver(node, io_event);
                     }
                     self.wake(node, Nanos(0));
                 }
             }
-            Event::Strike { node, life, blow } => self.strike(node, life, blow),
-            Event::StrikeLeader(blow) => {
+            Event::TargetedFault { node, boot, action } => self.apply_fault(node, boot, action),
+            Event::LeaderFault(action) => {
                 if let Some(leader) = self.leader() {
-                    let life = self.machine(leader).life;
-                    self.strike(leader, life, blow);
+                    let boot = self.machine(leader).boot;
+                    self.apply_fault(leader, boot, action);
                 }
             }
-            Event::Agenda => {
-                self.work_on_agenda();
-                self.schedule(Nanos::from_millis(50), Event::Agenda);
+            Event::MemberChanges => {
+                self.submit_member_changes();
+                self.schedule(Nanos::from_millis(50), Event::MemberChanges);
             }
         }
     }
 
-    fn next_fault(&mut self) {
-        let mean = self.swarm.calm_us as f64;
-        let us = (-(1.0 - self.dice.unit()).ln() * mean) as u64 + 1_000;
+    fn schedule_next_fault(&mut self) {
+        let mean = self.swarm.fault_interval_us as f64;
+        let us = (-(1.0 - self.fault_rng.next_f64()).ln() * mean) as u64 + 1_000;
         self.schedule(Nanos(us * 1_000), Event::Fault);
     }
 
     /// Schedules the disk and network operations that the nodes have started.
-    fn gather(&mut self) {
-        for place in 0..self.machines.len() {
-            let machine = &mut self.machines[place];
-            let (node, life) = (machine.id, machine.life);
-            for (due, operation) in std::mem::take(&mut machine.disk.outbox) {
-                self.schedule(Nanos(due.0.saturating_sub(self.now.0)), Event::Disk { node, life, operation });
+    fn schedule_io(&mut self) {
+        for index in 0..self.machines.len() {
+            let machine = &mut self.machines[index];
+            let (node, boot) = (machine.id, machine.boot);
+            for (due_at, operation) in std::mem::take(&mut machine.disk.outbox) {
+                self.schedule(
+                    Nanos(due_at.0.saturating_sub(self.now.0)),
+                    Event::Disk { node, boot, operation },
+                );
             }
         }
-        for (due, work) in std::mem::take(&mut self.net.outbox) {
-            self.schedule(Nanos(due.0.saturating_sub(self.now.0)), Event::Net(work));
+        for (due_at, task) in std::mem::take(&mut self.net.outbox) {
+            self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Net(task));
         }
     }
 
     // Nodes.
 
-    fn tell(&mut self, node: NodeId, news: News) {
+    fn deliver(&mut self, node: NodeId, io_event: IoEvent) {
         let now = self.now;
         let machine = &mut self.machines[usize::from(node.0) - 1];
         if machine.paused_until > now {
-            return machine.backlog.push_back(news);
+            return machine.backlog.push_back(io_event);
         }
-        if let News::Net(NetNews::Bytes { conn, .. }) = &news
-            && let Some((at, current)) = self.net.guest_behind(node, *conn)
+        if let IoEvent::Net(OwnedNetEvent::Bytes { conn, .. }) = &io_event
+            && let Some((index, is_current_conn)) = self.net.session_client_of(node, *conn)
         {
-            self.overhear(node, at, current);
+            self.record_session_contact(node, index, is_current_conn);
         }
         let machine = &mut self.machines[usize::from(node.0) - 1];
         let Some(process) = &mut machine.process else { return };
-        let local = machine.clock.local(now);
+        let local_now = machine.clock.local(now);
         machine.disk.now = now;
         let wall_ms = machine.clock.wall_ms(now);
-        let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.of(node), wall_ms };
-        process.on_news(local, news, &mut ports);
-        let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machine(node).slowness);
+        let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
+        process.on_event(local_now, io_event, &mut ports);
+        let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machine(node).slowdown);
         self.wake(node, cost);
     }
 
     /// Schedules a turn of the node after the given delay.
-    pub fn wake(&mut self, node: NodeId, after: Nanos) {
+    pub fn wake(&mut self, node: NodeId, delay: Nanos) {
         let now = self.now;
         let machine = self.machine(node);
-        let due = now.plus(after).max(machine.paused_until);
-        if machine.wake <= due && machine.wake >= now {
+        let due_at = now.plus(delay).max(machine.paused_until);
+        if machine.wake_at <= due_at && machine.wake_at >= now {
             return; // An earlier turn is already scheduled.
         }
-        machine.wake = due;
-        let life = machine.life;
-        self.schedule(Nanos(due.0 - now.0), Event::Turn { node, life, due });
+        machine.wake_at = due_at;
+        let boot = machine.boot;
+        self.schedule(Nanos(due_at.0 - now.0), Event::Turn { node, boot, due_at });
     }
 
     fn turn(&mut self, node: NodeId) {
         let now = self.now;
         let machine = &mut self.machines[usize::from(node.0) - 1];
-        machine.wake = Nanos::MAX;
+        machine.wake_at = Nanos::MAX;
         if machine.paused_until > now {
             return self.wake(node, Nanos(0));
         }
         let Some(process) = &mut machine.process else { return };
-        let local = machine.clock.local(now);
+        let local_now = machine.clock.local(now);
         machine.disk.now = now;
         self.net.now = now;
         let wall_ms = machine.clock.wall_ms(now);
-        let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.of(node), wall_ms };
-        let said = process.front.as_ref().map_or(0, |front| front.counters().sends.read());
-        let turn = process.turn(local, &mut ports, &mut self.rng);
-        let spoke = process.front.as_ref().is_some_and(|front| front.counters().sends.read() > said);
-        self.tally.turns += 1;
-        self.level = self.level.max(process.core.order.level());
+        let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
+        let sends_before = process.edge.as_ref().map_or(0, |edge| edge.counters().sends.read());
+        let turn = process.turn(local_now, &mut ports, &mut self.rng);
+        let sent_bytes =
+            process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
+        self.stats.turns += 1;
+        self.feature_level = self.feature_level.max(process.core.order.level());
         let replica = process.core.order.replica();
-        let (commit, last) = (replica.commit().0, replica.last().0);
-        self.trace.take(commit << 32 ^ last << 8 ^ u64::from(node.0));
+        let (commit, last) = (replica.commit().0, replica.last_index().0);
+        self.trace.mix(commit << 32 ^ last << 8 ^ u64::from(node.0));
         if self.trace.print {
             let text = describe(replica);
-            if self.trace.shown[usize::from(node.0)] != text {
+            if self.trace.last_printed[usize::from(node.0)] != text {
                 println!("{:>14.6}   node {node}: {text}", now.0 as f64 / 1e9);
-                self.trace.shown[usize::from(node.0)] = text;
+                self.trace.last_printed[usize::from(node.0)] = text;
             }
         }
-        let again = turn.again;
-        machine.spins = if turn.again || turn.deadline <= local { machine.spins + 1 } else { 0 };
+        let has_more_work = turn.has_more_work;
+        machine.spins = if turn.has_more_work || turn.deadline <= local_now { machine.spins + 1 } else { 0 };
         if machine.spins > SPINS_MAX {
-            let why = format!("36: node {node} is in a busy loop: {}", self.doing(node));
-            return self.fail(why);
+            let error = format!("36: node {node} is in a busy loop: {}", self.describe_node(node));
+            return self.fail(error);
         }
         let deadline = machine.clock.global(turn.deadline);
-        self.begin_probes(node);
-        self.witness(node);
-        self.judge_catalog(node);
-        self.judge(node);
-        self.judge_orders(node);
-        self.judge_sessions(node, spoke);
-        self.hear(node);
-        self.spring(node);
-        if again {
-            let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machine(node).slowness);
+        self.schedule_probes(node);
+        self.update_model(node);
+        self.check_catalog(node);
+        self.check_invariants(node);
+        self.check_admin_commands(node);
+        self.check_sessions(node, sent_bytes);
+        self.collect_responses(node);
+        self.fire_traps(node);
+        if has_more_work {
+            let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machine(node).slowdown);
             self.wake(node, cost);
         } else if deadline < Nanos(u64::MAX / 2) {
             self.wake(node, Nanos(deadline.0.saturating_sub(now.0)));
@@ -524,70 +535,71 @@ impl World {
     }
 
     /// Finds an old leader whose lease is still valid although `node` has committed in a later epoch.
-    fn reads_alone_beside(&self, node: NodeId) -> Option<NodeId> {
-        let epoch = self.machines[usize::from(node.0) - 1].replica()?.leads()?;
-        let alone = |machine: &&Machine| {
+    fn find_stale_leaseholder(&self, node: NodeId) -> Option<NodeId> {
+        let epoch = self.machines[usize::from(node.0) - 1].replica()?.leader_epoch()?;
+        let has_stale_lease = |machine: &&Machine| {
             let now = machine.clock.local(self.now);
             machine.replica().is_some_and(|other| other.promised() < epoch && other.has_lease(now))
         };
-        self.machines.iter().find(alone).map(|machine| machine.id)
+        self.machines.iter().find(has_stale_lease).map(|machine| machine.id)
     }
 
     /// Checks the invariants on this node.
-    fn judge(&mut self, node: NodeId) {
+    fn check_invariants(&mut self, node: NodeId) {
         let machines = &self.machines;
         let machine = &machines[usize::from(node.0) - 1];
         let Some(process) = &machine.process else { return };
         let disk = |id: NodeId| machines.get(usize::from(id.0) - 1).map(|machine| &machine.disk);
-        if let Err(why) = self.oracles.look(process.core.order.replica(), disk) {
-            return self.fail(why);
+        if let Err(error) = self.oracles.check_node(process.core.order.replica(), disk) {
+            return self.fail(error);
         }
         let (replica, log) = (process.core.order.replica(), process.core.store.log());
-        if let Err(why) = self.oracles.healed(replica, log, &machine.disk) {
-            return self.fail(why);
+        if let Err(error) = self.oracles.check_repairs(replica, log, &machine.disk) {
+            return self.fail(error);
         }
-        if let Err(why) = self.oracles.look_at_checkpoints(&process.core, &machine.disk) {
-            return self.fail(why);
+        if let Err(error) = self.oracles.check_checkpoints(&process.core, &machine.disk) {
+            return self.fail(error);
         }
-        if let Err(why) = process.core.order.replica().invariants() {
-            return self.fail(format!("A: node {node}: {why}"));
+        if let Err(error) = process.core.order.replica().check_invariants() {
+            return self.fail(format!("A: node {node}: {error}"));
         }
-        if let Some(clash) = &machine.disk.clash {
-            return self
-                .fail(format!("7: node {node} writes to {clash} while an earlier write to it is in flight"));
+        if let Some(conflict) = &machine.disk.write_conflict {
+            return self.fail(format!(
+                "7: node {node} writes to {conflict} while an earlier write to it is in flight"
+            ));
         }
-        if let Some(other) = self.reads_alone_beside(node) {
+        if let Some(other) = self.find_stale_leaseholder(node) {
             return self
                 .fail(format!("9: node {node} leads, and node {other} may still answer reads by its clock"));
         }
         let promised = replica.promised();
-        if promised.0 >= ABSURD {
+        if promised.0 >= FORGED_EPOCH_MIN {
             return self
                 .fail(format!("6: node {node} has promised epoch {promised}, which came from a stranger"));
         }
-        let Some(why) = process.core.order.halted().map(str::to_owned) else { return };
-        self.say(|| format!("node {node} halts: {why}"));
-        if self.phase == Phase::Doomed {
-            self.epilogue.hear(&why);
-        } else if self.is_dead_end(node) {
+        let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
+        self.log(|| format!("node {node} halts: {error}"));
+        if self.phase == Phase::DataLoss {
+            self.epilogue.on_loss_reported(&error);
+        } else if self.has_unrecoverable_batch(node) {
             // Reporting the loss and halting is correct here. The run cannot continue.
-            self.tally.dead_ends += 1;
-            return self.enter(Phase::Over);
-        } else if machine.newest == self.swarm.level && why.contains("start the newer release") {
+            self.stats.uncommitted_batches_lost += 1;
+            return self.enter_phase(Phase::Finished);
+        } else if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
             // All other nodes have the newer build. This node restarts with it, too.
-            self.level = self.swarm.level + 1;
-            self.tally.too_old += 1;
-        } else if machine.disk.written.starts_over() {
-            self.tally.started_over += 1;
-        } else if machine.disk.complaints() == machine.complaints {
+            self.feature_level = self.swarm.feature_level + 1;
+            self.stats.too_old += 1;
+        } else if machine.disk.extent_store.is_restart_requested() {
+            self.stats.damaged_leaf_restarts += 1;
+        } else if machine.disk.error_count() == machine.disk_errors_at_start {
             return self.fail(format!(
-                "node {node} halts and its disk has not failed in this life: {why}; {}",
-                self.doing(node)
+                "node {node} halts and its disk has not failed in this life: {error}; {}",
+                self.describe_node(node)
             ));
         }
-        self.tally.halts += 1;
+        self.stats.halts += 1;
         self.kill(node, false);
-        let after = Nanos::from_millis(self.dice.between(20, 500));
-        self.start_after(node, after);
+        let delay = Nanos::from_millis(self.fault_rng.between(20, 500));
+        self.start_after(node, delay);
     }
 }

@@ -1,13 +1,13 @@
 //! The client side of a ZooKeeper session, without I/O: handshakes, request ids, pings and the order of responses.
 //!
-//! Two workloads use it. `sessions::client` tests the lifetime of sessions and watches. `callers::keeper` compares all kinds of
-//! requests with a model.
+//! Two workloads use this module. `sessions::client` tests the lifetime of sessions and watches. The ZooKeeper client in
+//! `callers` compares all kinds of requests with a model.
 
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
 use quorate_doors::zk::wire::{self, xid};
-use quorate_realms::tree::jute::{Malformed, Reader, Write};
+use quorate_realms::tree::jute::{DecodeError, Reader, Write};
 use quorate_realms::tree::ops::op;
 
 /// A session that outlives its connections. `R` is the workload's record of a pending request.
@@ -19,10 +19,10 @@ pub struct Session<R> {
     pub last_zxid: u64,
     /// The handshake of the current connection is complete.
     pub is_open: bool,
-    /// The unanswered requests with their xids, oldest first.
+    /// The requests that await a response, with their xids, oldest first.
     pub pending: VecDeque<(i32, R)>,
     /// The number of requests sent so far.
-    pub sent: i32,
+    pub sent_count: i32,
     sent_at: Nanos,
     timeout_ms: i32,
     inbox: Vec<u8>,
@@ -36,7 +36,7 @@ pub enum Frame<R> {
     /// A watch event. `zxid` is -1 if the change happened while the client was disconnected.
     Event {
         zxid: i64,
-        what: u8,
+        event_type: u8,
         path: Vec<u8>,
     },
     /// `reply` holds the four bytes of `err`, followed by the response record.
@@ -57,7 +57,7 @@ impl<R> Session<R> {
             last_zxid: 0,
             is_open: false,
             pending,
-            sent: 0,
+            sent_count: 0,
             sent_at: Nanos(0),
             timeout_ms,
             inbox,
@@ -68,7 +68,7 @@ impl<R> Session<R> {
     pub fn handshake(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let password = if self.id == 0 { &[0; 16] } else { &self.password[..] };
-        wire::framed(&mut out, |out| {
+        wire::write_frame(&mut out, |out| {
             out.put_i32(0);
             out.put_i64(self.last_zxid as i64);
             out.put_i32(self.timeout_ms);
@@ -81,13 +81,13 @@ impl<R> Session<R> {
 
     /// Appends a request to `out`. `next_frame` returns `request` with the response.
     pub fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], request: R) {
-        (self.sent, self.sent_at) = (self.sent + 1, now);
+        (self.sent_count, self.sent_at) = (self.sent_count + 1, now);
         let xid = match code {
             op::PING => xid::PING,
             op::AUTH => xid::AUTH,
-            _ => self.sent,
+            _ => self.sent_count,
         };
-        wire::framed(out, |out| {
+        wire::write_frame(out, |out| {
             out.put_i32(xid);
             out.put_i32(code);
             out.extend_from_slice(record);
@@ -96,7 +96,7 @@ impl<R> Session<R> {
     }
 
     /// Encodes a `SetWatches` record from three lists of paths, or a `SetWatches2` record from five.
-    pub fn watches_record(&self, lists: &[Vec<&[u8]>]) -> Vec<u8> {
+    pub fn encode_set_watches(&self, lists: &[Vec<&[u8]>]) -> Vec<u8> {
         let mut record = Vec::new();
         record.put_i64(self.last_zxid as i64);
         for paths in lists {
@@ -115,7 +115,7 @@ impl<R> Session<R> {
         self.is_open && self.pending.is_empty()
     }
 
-    /// Drops the state of the connection and returns its unanswered requests.
+    /// Drops the state of the connection and returns its pending requests.
     pub fn disconnect(&mut self) -> VecDeque<(i32, R)> {
         self.is_open = false;
         self.inbox.clear();
@@ -137,8 +137,8 @@ impl<R> Session<R> {
         now: Nanos,
         is_alive: impl Fn(u64) -> bool,
     ) -> Result<Option<Frame<R>>, String> {
-        let front = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|why| why.to_string())?;
-        let Some((body, size)) = front else { return Ok(None) };
+        let parsed = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| error.to_string())?;
+        let Some((body, size)) = parsed else { return Ok(None) };
         let body = body.to_vec();
         self.inbox.drain(..size);
         let reader = Reader::new(&body);
@@ -176,9 +176,10 @@ impl<R> Session<R> {
         let reply = reader.rest();
         let err = reader.i32().map_err(malformed)?;
         if xid == xid::EVENT {
-            let (what, _state) = (reader.i32().map_err(malformed)? as u8, reader.i32().map_err(malformed)?);
+            let (event_type, _state) =
+                (reader.i32().map_err(malformed)? as u8, reader.i32().map_err(malformed)?);
             let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
-            return Ok(Frame::Event { zxid, what, path });
+            return Ok(Frame::Event { zxid, event_type, path });
         }
         let (expected, request) = self.pending.pop_front().ok_or("a response arrived without a request")?;
         if xid != expected {
@@ -194,6 +195,6 @@ impl<R> Session<R> {
     }
 }
 
-pub fn malformed(why: Malformed) -> String {
-    why.to_string()
+pub fn malformed(error: DecodeError) -> String {
+    error.to_string()
 }

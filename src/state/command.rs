@@ -1,31 +1,31 @@
 //! A command of the log: an envelope written by the server, then the client's payload unchanged.
 //!
-//! The envelope is written once, by the edge lane that received the request. A client can choose the payload and, within
-//! the limits of its door, the kind; never the realm, principal, origin or an internal kind.
+//! The edge that receives a request writes its envelope, once. A client controls the payload and, within the limits of its door,
+//! the kind. It can never choose the realm, the principal, the origin or an internal kind.
 
 use quorate_base::Origin;
 
-/// Bytes of a full envelope; the payload follows, then zeros up to the next multiple of 16.
-pub const ENVELOPE: usize = 48;
+/// The size of a full envelope. The payload follows, zero-padded to a multiple of 16 bytes.
+pub const ENVELOPE_BYTES: usize = 48;
 
-/// The largest payload. Its command fills a batch of the log.
-pub const PAYLOAD_MAX: usize = (2 << 20) - 128 - ENVELOPE;
+/// The maximum payload size. A command with such a payload fills a whole batch.
+pub const PAYLOAD_MAX: usize = (2 << 20) - 128 - ENVELOPE_BYTES;
 
 /// A payload that the log cannot hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a command has {0} bytes, and the limit is {PAYLOAD_MAX}")]
 pub struct CommandTooLarge(usize);
 
-/// The feature level from which on envelopes omit fields that are zero.
-const SHORT_SINCE: u16 = 2;
+/// The first feature level at which envelopes omit zero fields.
+const SHORT_FORMAT_LEVEL: u16 = 2;
 
-/// Flags beside the length of a short envelope: that it is short, and which fields it has. Origin and sequence are always
-/// present.
-const SHORT: u32 = 1 << 31;
-const PRINCIPAL: u32 = 1 << 30;
-const SESSION: u32 = 1 << 29;
-const REQUEST: u32 = 1 << 28;
-const LENGTH: u32 = REQUEST - 1;
+/// The high bits of the length field mark a short envelope and the optional fields that it contains. Origin and sequence are
+/// always present.
+const FLAG_SHORT: u32 = 1 << 31;
+const FLAG_PRINCIPAL: u32 = 1 << 30;
+const FLAG_SESSION: u32 = 1 << 29;
+const FLAG_REQUEST: u32 = 1 << 28;
+const LENGTH_MASK: u32 = FLAG_REQUEST - 1;
 
 /// The state machine that a command is for. Realms share nothing but the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,40 +36,41 @@ pub enum RealmId {
     Kv = 1,
     Tree = 2,
     Catalog = 3,
-    /// The keys of etcd's API of version 2.
+    /// The key space of etcd's v2 API.
     V2 = 4,
     /// A few registers, for the simulator.
     Register = 15,
 }
 
+/// The header that the server puts before each command's payload.
 /// ```text
-/// 0 length u32 | 4 realm u8 | 5 kind u8 | 6 feature u16 | 8 principal u32 | 12 refused u32
+/// 0 length u32 | 4 realm u8 | 5 kind u8 | 6 feature u16 | 8 principal u32 | 12 rejected_replies u32
 /// 16 session u64 | 24 request u64 | 32 origin u64 | 40 sequence u64
 /// ```
-/// A short one omits principal with `refused`, session, and request where they are zero: most writes need 24 bytes.
+/// The short format omits the 8-byte words at offsets 8, 16 and 24 if they are zero, so most writes need only 24 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// The realm's number as it is in the log; `RealmId` is the checked form.
+    /// The raw realm number. `RealmId::from_byte` validates it.
     pub realm: u8,
     /// The operation, in the realm's own numbering.
     pub kind: u8,
     /// The feature level a replica needs to understand this command.
     pub feature: u16,
-    /// The user, by the number that the authoriser has given them; 0 before a login.
+    /// The numeric id of the authenticated user, or 0 before a login.
     pub principal: u32,
-    /// In a stub: the number of answers that are due for the command, which was rejected before it was logged.
-    /// Otherwise 0.
-    pub refused: u32,
+    /// Non-zero only in a rejection, which the leader logs in place of a rejected command. Holds the number of replies due for
+    /// that command.
+    pub rejected_replies: u32,
     /// The client's session; 0 if the door has no sessions.
     pub session: u64,
-    /// The client's number of the request within its session, for exactly-once execution; 0 for none.
+    /// The request number within the session, for exactly-once execution. Zero if unused.
     pub request: u64,
-    /// The edge lane that stamped this command, and the command's gapless number there (from 1).
+    /// The edge that created this command. `sequence` numbers the commands of an origin from 1, without gaps.
     pub origin: Origin,
     pub sequence: u64,
 }
 
-/// An envelope and its payload, borrowed from a batch or parcel.
+/// An envelope and its payload, borrowed from a batch or message.
 #[derive(Clone, Copy, Debug)]
 pub struct Command<'a> {
     pub envelope: Envelope,
@@ -91,8 +92,8 @@ impl RealmId {
 }
 
 /// Bytes that a command with this payload takes in a batch.
-pub const fn size_of_command(payload: usize) -> usize {
-    ENVELOPE + payload.next_multiple_of(16)
+pub const fn size_of_command(payload_len: usize) -> usize {
+    ENVELOPE_BYTES + payload_len.next_multiple_of(16)
 }
 
 impl Envelope {
@@ -108,68 +109,69 @@ impl Envelope {
     fn begin(&self, level: u16, out: &mut Vec<u8>) -> usize {
         debug_assert!(out.len().is_multiple_of(16));
         let start = out.len();
-        let is_short = level >= SHORT_SINCE;
-        let (mut head, mut end, mut bits) = ([0u8; ENVELOPE], 8, if is_short { SHORT } else { 0 });
-        for (bit, number) in [
-            (PRINCIPAL, u64::from(self.principal) | u64::from(self.refused) << 32),
-            (SESSION, self.session),
-            (REQUEST, self.request),
-            (SHORT, self.origin.0),
-            (SHORT, self.sequence),
+        let is_short = level >= SHORT_FORMAT_LEVEL;
+        let (mut header, mut end, mut flags) =
+            ([0u8; ENVELOPE_BYTES], 8, if is_short { FLAG_SHORT } else { 0 });
+        for (bit, value) in [
+            (FLAG_PRINCIPAL, u64::from(self.principal) | u64::from(self.rejected_replies) << 32),
+            (FLAG_SESSION, self.session),
+            (FLAG_REQUEST, self.request),
+            (FLAG_SHORT, self.origin.0),
+            (FLAG_SHORT, self.sequence),
         ] {
-            if !is_short || bit == SHORT || number != 0 {
-                head[end..end + 8].copy_from_slice(&number.to_le_bytes());
+            if !is_short || bit == FLAG_SHORT || value != 0 {
+                header[end..end + 8].copy_from_slice(&value.to_le_bytes());
                 end += 8;
-                bits |= if is_short { bit } else { 0 };
+                flags |= if is_short { bit } else { 0 };
             }
         }
-        head[0..4].copy_from_slice(&bits.to_le_bytes());
-        head[4] = self.realm;
-        head[5] = self.kind;
-        head[6..8].copy_from_slice(&self.feature.to_le_bytes());
-        out.extend_from_slice(&head[..end]);
+        header[0..4].copy_from_slice(&flags.to_le_bytes());
+        header[4] = self.realm;
+        header[5] = self.kind;
+        header[6..8].copy_from_slice(&self.feature.to_le_bytes());
+        out.extend_from_slice(&header[..end]);
         start
     }
 
     /// Writes the payload's length into the envelope at `start`, and pads the command.
     fn finish(out: &mut Vec<u8>, start: usize) {
-        let bits = u32::from_le_bytes(out[start..start + 4].try_into().unwrap());
-        let length = out.len() - start - Envelope::size(bits);
-        out[start..start + 4].copy_from_slice(&(bits | length as u32).to_le_bytes());
+        let flags = u32::from_le_bytes(out[start..start + 4].try_into().unwrap());
+        let length = out.len() - start - Envelope::size(flags);
+        out[start..start + 4].copy_from_slice(&(flags | length as u32).to_le_bytes());
         out.resize(out.len().next_multiple_of(16), 0);
     }
 
-    /// Size of an envelope that starts with `bits`.
-    const fn size(bits: u32) -> usize {
-        let fields = bits & (PRINCIPAL | SESSION | REQUEST);
-        if bits & SHORT == 0 { ENVELOPE } else { 24 + 8 * fields.count_ones() as usize }
+    /// Size of an envelope that starts with `flags`.
+    const fn size(flags: u32) -> usize {
+        let fields = flags & (FLAG_PRINCIPAL | FLAG_SESSION | FLAG_REQUEST);
+        if flags & FLAG_SHORT == 0 { ENVELOPE_BYTES } else { 24 + 8 * fields.count_ones() as usize }
     }
 
-    /// The first envelope in `input`, with the start and end of its payload.
-    fn read(input: &[u8]) -> Option<(Envelope, usize, usize)> {
-        let kind = input.first_chunk::<8>()?;
-        let bits = u32::from_le_bytes([kind[0], kind[1], kind[2], kind[3]]);
-        let start = Envelope::size(bits);
+    /// Decodes the envelope at the start of `input`. Also returns the start and end offsets of the payload.
+    fn decode(input: &[u8]) -> Option<(Envelope, usize, usize)> {
+        let header = input.first_chunk::<8>()?;
+        let flags = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+        let start = Envelope::size(flags);
         let (mut fields, _) = input.get(8..start)?.as_chunks::<8>();
-        let mut take = |bit: u32| {
-            let is_there = bits & SHORT == 0 || bits & bit != 0;
-            let (number, rest) = fields.split_first().filter(|_| is_there)?;
+        let mut take_field = |bit: u32| {
+            let is_present = flags & FLAG_SHORT == 0 || flags & bit != 0;
+            let (value, rest) = fields.split_first().filter(|_| is_present)?;
             fields = rest;
-            Some(u64::from_le_bytes(*number))
+            Some(u64::from_le_bytes(*value))
         };
-        let principal = take(PRINCIPAL).unwrap_or(0);
+        let principal = take_field(FLAG_PRINCIPAL).unwrap_or(0);
         let envelope = Envelope {
-            realm: kind[4],
-            kind: kind[5],
-            feature: u16::from_le_bytes([kind[6], kind[7]]),
+            realm: header[4],
+            kind: header[5],
+            feature: u16::from_le_bytes([header[6], header[7]]),
             principal: principal as u32,
-            refused: (principal >> 32) as u32,
-            session: take(SESSION).unwrap_or(0),
-            request: take(REQUEST).unwrap_or(0),
-            origin: Origin(take(SHORT)?),
-            sequence: take(SHORT)?,
+            rejected_replies: (principal >> 32) as u32,
+            session: take_field(FLAG_SESSION).unwrap_or(0),
+            request: take_field(FLAG_REQUEST).unwrap_or(0),
+            origin: Origin(take_field(FLAG_SHORT)?),
+            sequence: take_field(FLAG_SHORT)?,
         };
-        let length = if bits & SHORT == 0 { bits } else { bits & LENGTH };
+        let length = if flags & FLAG_SHORT == 0 { flags } else { flags & LENGTH_MASK };
         Some((envelope, start, start.checked_add(length as usize)?))
     }
 }
@@ -182,11 +184,11 @@ impl<'a> Command<'a> {
         envelope: Envelope,
         level: u16,
         out: &mut Vec<u8>,
-        payload: impl FnOnce(&mut Vec<u8>),
+        write_payload: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), CommandTooLarge> {
         let start = envelope.begin(level, out);
         let payload_start = out.len();
-        payload(out);
+        write_payload(out);
         let length = out.len() - payload_start;
         if length > PAYLOAD_MAX {
             out.truncate(start);
@@ -197,18 +199,18 @@ impl<'a> Command<'a> {
         Ok(())
     }
 
-    /// Takes a command off the front of `input`. `None`: the end of the input, or invalid bytes; in the latter case some
-    /// input is left.
-    pub fn take(input: &mut &'a [u8]) -> Option<Command<'a>> {
-        let (envelope, start, end) = Envelope::read(input)?;
+    /// Decodes a command and advances `input` past it. Returns `None` if `input` is empty or malformed. Malformed input is not
+    /// consumed.
+    pub fn decode(input: &mut &'a [u8]) -> Option<Command<'a>> {
+        let (envelope, start, end) = Envelope::decode(input)?;
         let (command, rest) = input.split_at_checked(end.checked_next_multiple_of(16)?)?;
         *input = rest;
         Some(Command { envelope, payload: &command[start..end] })
     }
 
-    /// All commands of a batch's body or a parcel.
-    pub fn all(mut body: &'a [u8]) -> impl Iterator<Item = Command<'a>> {
-        std::iter::from_fn(move || Command::take(&mut body))
+    /// Iterates over the commands in a batch body or message.
+    pub fn decode_all(mut body: &'a [u8]) -> impl Iterator<Item = Command<'a>> {
+        std::iter::from_fn(move || Command::decode(&mut body))
     }
 }
 
@@ -216,33 +218,33 @@ impl<'a> Command<'a> {
 mod tests {
     use super::*;
 
-    /// In both formats, with any fields zero; the short format never takes more space.
+    /// Covers both formats and every combination of zero fields. The short format must never be larger.
     #[test]
     fn commands_round_trip() {
         for fields in 0..16u64 {
-            let there = |bit: u32| fields >> bit & 1;
+            let field_bit = |bit: u32| fields >> bit & 1;
             let envelope = Envelope {
                 realm: 1,
                 kind: 4,
                 feature: 2,
-                principal: 5 * there(0) as u32,
-                refused: 7 * there(1) as u32,
-                session: there(2) * 9,
-                request: there(3) << 63,
+                principal: 5 * field_bit(0) as u32,
+                rejected_replies: 7 * field_bit(1) as u32,
+                session: field_bit(2) * 9,
+                request: field_bit(3) << 63,
                 origin: Origin(77),
                 sequence: 3,
             };
             let mut lengths = [0; 2];
-            for (level, length) in [0, SHORT_SINCE].into_iter().zip(&mut lengths) {
+            for (level, length) in [0, SHORT_FORMAT_LEVEL].into_iter().zip(&mut lengths) {
                 let mut out = Vec::new();
                 for payload in [&b"seventeen bytes!!"[..], b""] {
                     let start = envelope.begin(level, &mut out);
                     out.extend_from_slice(payload);
                     Envelope::finish(&mut out, start);
                 }
-                let got: Vec<_> = Command::all(&out).map(|c| (c.envelope, c.payload)).collect();
-                assert_eq!(got, [(envelope, &b"seventeen bytes!!"[..]), (envelope, b"")]);
-                assert!((0..out.len()).all(|cut| Command::all(&out[..cut]).count() < 2));
+                let decoded: Vec<_> = Command::decode_all(&out).map(|c| (c.envelope, c.payload)).collect();
+                assert_eq!(decoded, [(envelope, &b"seventeen bytes!!"[..]), (envelope, b"")]);
+                assert!((0..out.len()).all(|len| Command::decode_all(&out[..len]).count() < 2));
                 *length = out.len();
             }
             assert_eq!(lengths[0], size_of_command(17) + size_of_command(0));
@@ -251,15 +253,15 @@ mod tests {
     }
 
     #[test]
-    fn a_length_past_the_end_is_refused() {
-        for level in [0, SHORT_SINCE] {
+    fn length_past_the_end_is_rejected() {
+        for level in [0, SHORT_FORMAT_LEVEL] {
             let mut out = Vec::new();
             Envelope::default().begin(level, &mut out);
             Envelope::finish(&mut out, 0);
             out[0] = 200;
-            assert!(Command::take(&mut &out[..]).is_none());
+            assert!(Command::decode(&mut &out[..]).is_none());
             out[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-            assert!(Command::take(&mut &out[..]).is_none());
+            assert!(Command::decode(&mut &out[..]).is_none());
         }
     }
 }

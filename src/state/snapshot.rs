@@ -2,87 +2,87 @@
 //!
 //! ```text
 //! chunk   0 magic u32 | 4 version u16 | 6 kind u16 | 8 index u64 | 16 number u64 | 24 records u32 | 28 length u32
-//!         32 crc u32 of the body | 36 crc u32 of the head before it | 40 body | zeros up to the next page
+//!         32 crc u32 of the body | 36 crc u32 of bytes 0..36 | 40 body | zeros up to the next page
 //! record  0 realm u8 | 1 table u8 | 2 key length u16 | 4 value length u32 | key | value
-//! closing record, the last chunk's: 0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | records u64 | digest u128
+//! footer  per table: 0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | records u64 | digest u128
 //! ```
-//! Records are sorted by realm, table and key. A chunk ends after `CHUNK_RECORDS` records, or with the one that fills
-//! `CHUNK_BYTES`, regardless of the slices of work in which it was written: so the same state gives the same bytes on every
-//! replica. A realm's trail counts as its table `TRAIL`. Each of its blocks is a separate chunk, with the same layout as in
-//! memory:
+//! Records are sorted by realm, table and key. A chunk ends after `CHUNK_RECORDS` records or once it reaches `CHUNK_BYTES`,
+//! however the work was split into steps. The same state therefore yields the same bytes on every replica. A realm's history is
+//! stored as its table `HISTORY_TABLE`. Each history block is a separate chunk, with the same layout as in memory:
 //! ```text
 //! block   0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | 8 number of the first entry u64 | per entry its end u32 | bytes
 //! ```
-//! The closing chunk lists every table with its count and digest, which the loader checks.
+//! The last chunk is the footer. It lists every table with its count and digest, which the loader verifies.
 
 mod measure;
 
-pub use measure::Measure;
-use quorate_base::{Block, BlockMut, Index, PAGE, sum};
+pub use measure::SizeCalculator;
+use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 
-use super::table::{Builder, Frozen, OutOfOrder, Table};
-use super::trail::{self, FrozenTrail, Trail};
+use super::history::{self, FrozenHistory, History};
+use super::table::{Builder, FrozenTable, OutOfOrder, Table};
 
 pub const CHUNK_RECORDS: u32 = 4096;
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// The largest body of a chunk: at most one record exceeds `CHUNK_BYTES`, and no record is that large.
+/// An upper bound on a chunk's body. A body exceeds `CHUNK_BYTES` by at most one record, and records are far smaller than this.
 const BODY_MAX: usize = 16 << 20;
-const HEAD: usize = 40;
-const RECORD: usize = 8;
-const CLOSING: usize = 32;
+const HEADER_BYTES: usize = 40;
+const RECORD_HEADER_BYTES: usize = 8;
+const FOOTER_ENTRY_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
-/// Version 2 added versions of keys in a trail; 3 wrote trails in blocks; 4 added the time of a session's last handshake.
+/// Version 2 added the history of keys, version 3 stored histories in blocks, and version 4 added the time of a session's last
+/// handshake.
 pub const VERSION: u16 = 4;
-const RECORDS: u16 = 1;
-const CLOSE: u16 = 2;
-const BLOCK: u16 = 3;
-/// In a block's chunk, the bytes before the ends of its entries.
-const BLOCK_HEAD: usize = 16;
+const KIND_RECORDS: u16 = 1;
+const KIND_FOOTER: u16 = 2;
+const KIND_BLOCK: u16 = 3;
+/// The size of the header that precedes the entry offsets in a history block's chunk.
+const BLOCK_HEADER_BYTES: usize = 16;
 
-/// The table number that stands for a realm's trail.
-pub const TRAIL: u8 = 0x80;
+/// The table number reserved for a realm's history.
+pub const HISTORY_TABLE: u8 = 0x80;
 
 /// The format of a snapshot that starts with these bytes; `None` if they are not from a snapshot, or are damaged.
-pub fn format_of(bytes: &[u8]) -> Option<u16> {
-    match ChunkHead::decode(bytes.first_chunk()?, 0, 0) {
+pub fn format_version(bytes: &[u8]) -> Option<u16> {
+    match ChunkHeader::decode(bytes.first_chunk()?, 0, 0) {
         Ok(_) => Some(VERSION),
-        Err(Damaged::Version { version }) => Some(version),
+        Err(SnapshotError::UnsupportedVersion { version }) => Some(version),
         Err(_) => None,
     }
 }
 
-/// A part of a snapshot to be written.
+/// A table or history to write to a snapshot.
 pub enum Part {
-    Table(Frozen),
-    Trail(FrozenTrail),
+    Table(FrozenTable),
+    History(FrozenHistory),
 }
 
-/// A part of a snapshot that was loaded.
+/// A table or history loaded from a snapshot.
 #[allow(clippy::large_enum_variant, reason = "a state has only a few parts, and each is moved once")]
-pub enum Loaded {
+pub enum LoadedPart {
     Table(Table),
-    Trail(Trail),
+    History(History),
 }
 
-/// All tables of all realms as they were at one index, to be written as chunks.
-pub struct View {
+/// Encodes the state at one log index into chunks, incrementally.
+pub struct SnapshotEncoder {
     index: Index,
-    /// Sorted by realm and place, in descending order: the next part is the last element.
+    /// Sorted by realm and table number in descending order, so the next part is the last element.
     parts: Vec<(u8, u8, Part)>,
-    closing: Vec<u8>,
-    closing_count: u32,
-    number: u64,
+    footer: Vec<u8>,
+    footer_count: u32,
+    chunk_number: u64,
     chunk: BlockMut,
     records: u32,
-    done: bool,
+    is_done: bool,
 }
 
-/// The result of a slice of work.
+/// The result of [`SnapshotEncoder::advance`].
 #[derive(Debug)]
-pub enum Slice {
+pub enum EncodeStep {
     /// The chunk is not full yet.
     More,
-    /// The next chunk. It follows the padding of the previous one.
+    /// The next chunk, padded to whole pages.
     Chunk(Block),
     /// All chunks have been returned.
     End,
@@ -90,115 +90,128 @@ pub enum Slice {
 
 /// Why a snapshot must not be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damaged {
-    #[error("no chunk of a snapshot starts at byte {at}")]
-    Magic { at: u64 },
+pub enum SnapshotError {
+    #[error("no chunk of a snapshot starts at byte {offset}")]
+    BadMagic { offset: u64 },
     #[error("it has format {version}, this build reads format {VERSION}")]
-    Version { version: u16 },
-    #[error("chunk {number} of the snapshot fails its checksum")]
-    Sum { number: u64 },
-    #[error("chunk {number} of the snapshot is out of place")]
-    Misplaced { number: u64 },
-    #[error("chunk {number} of the snapshot: {source}")]
-    Order { number: u64, source: OutOfOrder },
-    #[error("chunk {number} of the snapshot does not match its header")]
-    Shape { number: u64 },
+    UnsupportedVersion { version: u16 },
+    #[error("chunk {chunk_number} of the snapshot fails its checksum")]
+    Checksum { chunk_number: u64 },
+    #[error("chunk {chunk_number} of the snapshot is out of place")]
+    Misplaced { chunk_number: u64 },
+    #[error("chunk {chunk_number} of the snapshot: {source}")]
+    OutOfOrder { chunk_number: u64, source: OutOfOrder },
+    #[error("chunk {chunk_number} of the snapshot does not match its header")]
+    Malformed { chunk_number: u64 },
     #[error("table {table} of realm {realm} does not match the count or digest in the snapshot")]
-    Digest { realm: u8, table: u8 },
+    DigestMismatch { realm: u8, table: u8 },
     #[error("the snapshot ends before its closing chunk")]
-    Short,
+    Truncated,
 }
 
-/// Counts the blocking reads of one slice. Returns true if the slice should end before the table's next record.
-fn has_read_enough(table: &Frozen, reads: &mut usize) -> bool {
+/// Counts the blocking reads of one step. Returns true if the step should end before the table's next record.
+fn exceeds_read_budget(table: &FrozenTable, reads: &mut usize) -> bool {
     const READS_MAX: usize = 32;
     *reads += usize::from(table.may_block());
     *reads > READS_MAX
 }
 
-impl From<Frozen> for Part {
-    fn from(table: Frozen) -> Part {
+impl From<FrozenTable> for Part {
+    fn from(table: FrozenTable) -> Part {
         Part::Table(table)
     }
 }
 
 impl Part {
-    fn sum(&self) -> (u64, u128) {
+    fn count_and_digest(&self) -> (u64, u128) {
         match self {
             Part::Table(table) => (table.len(), table.digest()),
-            Part::Trail(trail) => (trail.len(), trail.digest()),
+            Part::History(history) => (history.len(), history.digest()),
         }
     }
 }
 
-impl Loaded {
+impl LoadedPart {
     /// The number of records, and their digest.
-    pub fn sum(&self) -> (u64, u128) {
+    pub fn count_and_digest(&self) -> (u64, u128) {
         match self {
-            Loaded::Table(table) => (table.len(), table.digest()),
-            Loaded::Trail(trail) => (trail.len(), trail.digest()),
+            LoadedPart::Table(table) => (table.len(), table.digest()),
+            LoadedPart::History(history) => (history.len(), history.digest()),
         }
     }
 
     pub fn bytes(&self) -> u64 {
         match self {
-            Loaded::Table(table) => table.bytes(),
-            Loaded::Trail(trail) => trail.bytes(),
+            LoadedPart::Table(table) => table.bytes(),
+            LoadedPart::History(history) => history.bytes(),
         }
     }
 
-    fn empty(place: u8) -> Loaded {
-        if place == TRAIL { Loaded::Trail(Trail::default()) } else { Loaded::Table(Table::new()) }
+    fn empty(table_number: u8) -> LoadedPart {
+        if table_number == HISTORY_TABLE {
+            LoadedPart::History(History::default())
+        } else {
+            LoadedPart::Table(Table::new())
+        }
     }
 }
 
-impl View {
-    /// `parts` must be sorted by realm and place.
-    pub fn new(index: Index, mut parts: Vec<(u8, u8, Part)>) -> View {
-        assert!(parts.is_sorted_by_key(|(realm, place, _)| (*realm, *place)));
-        let mut closing = Vec::new();
-        for (realm, place, part) in &parts {
-            let (count, digest) = part.sum();
-            closing.extend_from_slice(&[*realm, *place, 0, 0, 0, 0, 0, 0]);
-            closing.extend_from_slice(&count.to_le_bytes());
-            closing.extend_from_slice(&digest.to_le_bytes());
+impl SnapshotEncoder {
+    /// `parts` must be sorted by realm and table number.
+    pub fn new(index: Index, mut parts: Vec<(u8, u8, Part)>) -> SnapshotEncoder {
+        assert!(parts.is_sorted_by_key(|(realm, table_number, _)| (*realm, *table_number)));
+        let mut footer = Vec::new();
+        for (realm, table_number, part) in &parts {
+            let (count, digest) = part.count_and_digest();
+            footer.extend_from_slice(&[*realm, *table_number, 0, 0, 0, 0, 0, 0]);
+            footer.extend_from_slice(&count.to_le_bytes());
+            footer.extend_from_slice(&digest.to_le_bytes());
         }
-        let closing_count = parts.len() as u32;
+        let footer_count = parts.len() as u32;
         parts.reverse();
         let chunk = BlockMut::with_capacity(0);
-        View { index, parts, closing, closing_count, number: 0, chunk, records: 0, done: false }
+        SnapshotEncoder {
+            index,
+            parts,
+            footer,
+            footer_count,
+            chunk_number: 0,
+            chunk,
+            records: 0,
+            is_done: false,
+        }
     }
 
     pub fn index(&self) -> Index {
         self.index
     }
 
-    /// Continues with at most `visits` records.
-    pub fn advance(&mut self, visits: usize) -> Slice {
+    /// Encodes up to `max_records` more records.
+    pub fn advance(&mut self, max_records: usize) -> EncodeStep {
         let mut reads = 0;
-        for _ in 0..visits {
-            let Some((realm, place, part)) = self.parts.last_mut() else {
+        for _ in 0..max_records {
+            let Some((realm, table_number, part)) = self.parts.last_mut() else {
                 if self.records > 0 {
-                    return Slice::Chunk(self.seal(RECORDS));
+                    return EncodeStep::Chunk(self.seal(KIND_RECORDS));
                 }
-                if std::mem::replace(&mut self.done, true) {
-                    return Slice::End;
+                if std::mem::replace(&mut self.is_done, true) {
+                    return EncodeStep::End;
                 }
-                self.records = self.closing_count;
-                self.chunk = BlockMut::with_capacity(HEAD + self.closing.len());
-                self.chunk.grow(HEAD);
-                self.chunk.extend(&self.closing);
-                return Slice::Chunk(self.seal(CLOSE));
+                self.records = self.footer_count;
+                self.chunk = BlockMut::with_capacity(HEADER_BYTES + self.footer.len());
+                self.chunk.grow(HEADER_BYTES);
+                self.chunk.extend(&self.footer);
+                return EncodeStep::Chunk(self.seal(KIND_FOOTER));
             };
             let next = match part {
-                Part::Table(table) if has_read_enough(table, &mut reads) => break,
+                Part::Table(table) if exceeds_read_budget(table, &mut reads) => break,
                 Part::Table(table) => table.next(),
-                // Its blocks are separate chunks.
-                Part::Trail(_) if self.records > 0 => return Slice::Chunk(self.seal(RECORDS)),
-                Part::Trail(trail) => {
-                    if let Some(block) = trail.next() {
-                        let place = (*realm, *place);
-                        return Slice::Chunk(self.block(place, &block));
+                // History blocks get their own chunks, so seal the open chunk first.
+                Part::History(_) if self.records > 0 => return EncodeStep::Chunk(self.seal(KIND_RECORDS)),
+                Part::History(history) => {
+                    if let Some(block) = history.next() {
+                        let table_number = (*realm, *table_number);
+                        return EncodeStep::Chunk(self.encode_block(table_number, &block));
                     }
                     None
                 }
@@ -209,53 +222,54 @@ impl View {
             };
             if self.records == 0 {
                 self.chunk = BlockMut::with_capacity(CHUNK_BYTES + 8 * PAGE);
-                self.chunk.grow(HEAD);
+                self.chunk.grow(HEADER_BYTES);
             }
-            let mut head = [0; RECORD];
-            head[0] = *realm;
-            head[1] = *place;
-            head[2..4].copy_from_slice(&(key.len() as u16).to_le_bytes());
-            head[4..8].copy_from_slice(&(value.len() as u32).to_le_bytes());
-            let (front, tail) = key.parts();
-            for piece in [&head[..], front, tail, value] {
+            let mut header = [0; RECORD_HEADER_BYTES];
+            header[0] = *realm;
+            header[1] = *table_number;
+            header[2..4].copy_from_slice(&(key.len() as u16).to_le_bytes());
+            header[4..8].copy_from_slice(&(value.len() as u32).to_le_bytes());
+            let (prefix, tail) = key.parts();
+            for piece in [&header[..], prefix, tail, value] {
                 self.chunk.extend(piece);
             }
             self.records += 1;
-            if self.records == CHUNK_RECORDS || self.chunk.len() >= HEAD + CHUNK_BYTES {
-                return Slice::Chunk(self.seal(RECORDS));
+            if self.records == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES {
+                return EncodeStep::Chunk(self.seal(KIND_RECORDS));
             }
         }
-        Slice::More
+        EncodeStep::More
     }
 
-    fn block(&mut self, (realm, place): (u8, u8), block: &trail::Block) -> Block {
+    fn encode_block(&mut self, (realm, table_number): (u8, u8), block: &history::Block) -> Block {
         let ends = block.ends.as_flattened();
-        self.chunk = BlockMut::with_capacity(HEAD + BLOCK_HEAD + ends.len() + block.bytes.len());
-        self.chunk.grow(HEAD);
-        let mut head = [0; BLOCK_HEAD];
-        (head[0], head[1]) = (realm, place);
-        head[8..].copy_from_slice(&block.first.to_le_bytes());
-        [&head[..], ends, &block.bytes].into_iter().for_each(|piece| self.chunk.extend(piece));
+        self.chunk =
+            BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + ends.len() + block.bytes.len());
+        self.chunk.grow(HEADER_BYTES);
+        let mut header = [0; BLOCK_HEADER_BYTES];
+        (header[0], header[1]) = (realm, table_number);
+        header[8..].copy_from_slice(&block.first.to_le_bytes());
+        [&header[..], ends, &block.bytes].into_iter().for_each(|piece| self.chunk.extend(piece));
         self.records = block.ends.len() as u32;
-        self.seal(BLOCK)
+        self.seal(KIND_BLOCK)
     }
 
     fn seal(&mut self, kind: u16) -> Block {
         let mut chunk = std::mem::replace(&mut self.chunk, BlockMut::with_capacity(0));
-        let body = &chunk.bytes()[HEAD..];
-        let (length, crc) = (body.len() as u32, sum::crc32c(body));
-        let head = &mut chunk.bytes_mut()[..HEAD];
-        head[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        head[4..6].copy_from_slice(&VERSION.to_le_bytes());
-        head[6..8].copy_from_slice(&kind.to_le_bytes());
-        head[8..16].copy_from_slice(&self.index.0.to_le_bytes());
-        head[16..24].copy_from_slice(&self.number.to_le_bytes());
-        head[24..28].copy_from_slice(&self.records.to_le_bytes());
-        head[28..32].copy_from_slice(&length.to_le_bytes());
-        head[32..36].copy_from_slice(&crc.to_le_bytes());
-        let crc = sum::crc32c(&head[..36]);
-        head[36..40].copy_from_slice(&crc.to_le_bytes());
-        self.number += 1;
+        let body = &chunk.bytes()[HEADER_BYTES..];
+        let (length, crc) = (body.len() as u32, checksum::crc32c(body));
+        let header = &mut chunk.bytes_mut()[..HEADER_BYTES];
+        header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
+        header[4..6].copy_from_slice(&VERSION.to_le_bytes());
+        header[6..8].copy_from_slice(&kind.to_le_bytes());
+        header[8..16].copy_from_slice(&self.index.0.to_le_bytes());
+        header[16..24].copy_from_slice(&self.chunk_number.to_le_bytes());
+        header[24..28].copy_from_slice(&self.records.to_le_bytes());
+        header[28..32].copy_from_slice(&length.to_le_bytes());
+        header[32..36].copy_from_slice(&crc.to_le_bytes());
+        let crc = checksum::crc32c(&header[..36]);
+        header[36..40].copy_from_slice(&crc.to_le_bytes());
+        self.chunk_number += 1;
         self.records = 0;
         let padding = chunk.len().next_multiple_of(PAGE) - chunk.len();
         chunk.grow(padding); // Chunks start on page boundaries.
@@ -267,246 +281,271 @@ impl View {
 pub struct Loader {
     index: Index,
     /// Bytes of an incomplete chunk.
-    waiting: Vec<u8>,
-    /// The offset of that chunk in the snapshot.
-    at: u64,
-    number: u64,
-    parts: Vec<(u8, u8, Loaded)>,
-    open: Option<(u8, u8, Growing)>,
-    complete: bool,
+    partial_chunk: Vec<u8>,
+    /// The offset of the current chunk in the snapshot.
+    offset: u64,
+    chunk_number: u64,
+    parts: Vec<(u8, u8, LoadedPart)>,
+    current_part: Option<(u8, u8, PartBuilder)>,
+    is_complete: bool,
 }
 
 #[allow(clippy::large_enum_variant, reason = "there is one for each table that is being loaded")]
-enum Growing {
+enum PartBuilder {
     Table(Builder),
-    Trail(Trail),
+    History(History),
 }
 
-impl Growing {
-    fn finish(self) -> Loaded {
+impl PartBuilder {
+    fn finish(self) -> LoadedPart {
         match self {
-            Growing::Table(builder) => Loaded::Table(builder.finish()),
-            Growing::Trail(trail) => Loaded::Trail(trail),
+            PartBuilder::Table(builder) => LoadedPart::Table(builder.finish()),
+            PartBuilder::History(history) => LoadedPart::History(history),
         }
     }
 }
 
-struct ChunkHead {
+struct ChunkHeader {
     kind: u16,
     index: Index,
-    number: u64,
+    chunk_number: u64,
     records: u32,
     length: usize,
     crc: u32,
 }
 
-impl ChunkHead {
-    /// Size of the chunk with the zeros after it.
-    fn whole(&self) -> usize {
-        (HEAD + self.length).next_multiple_of(PAGE)
+impl ChunkHeader {
+    /// The size of the chunk, including header and padding.
+    fn padded_len(&self) -> usize {
+        (HEADER_BYTES + self.length).next_multiple_of(PAGE)
     }
 
-    fn decode(head: &[u8; HEAD], at: u64, expected: u64) -> Result<ChunkHead, Damaged> {
-        let u16_at = |at: usize| u16::from_le_bytes([head[at], head[at + 1]]);
-        let u32_at = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().unwrap());
-        let u64_at = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().unwrap());
+    fn decode(
+        header: &[u8; HEADER_BYTES],
+        offset: u64,
+        expected_number: u64,
+    ) -> Result<ChunkHeader, SnapshotError> {
+        let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
+        let u32_at = |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
+        let u64_at = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
         if u32_at(0) != MAGIC {
-            return Err(Damaged::Magic { at });
+            return Err(SnapshotError::BadMagic { offset });
         }
-        if u32_at(36) != sum::crc32c(&head[..36]) {
-            return Err(Damaged::Sum { number: expected });
+        if u32_at(36) != checksum::crc32c(&header[..36]) {
+            return Err(SnapshotError::Checksum { chunk_number: expected_number });
         }
         if u16_at(4) != VERSION {
-            return Err(Damaged::Version { version: u16_at(4) });
+            return Err(SnapshotError::UnsupportedVersion { version: u16_at(4) });
         }
         let length = u32_at(28) as usize;
         if length > BODY_MAX {
-            return Err(Damaged::Shape { number: expected });
+            return Err(SnapshotError::Malformed { chunk_number: expected_number });
         }
         let (kind, index) = (u16_at(6), Index(u64_at(8)));
-        Ok(ChunkHead { kind, index, number: u64_at(16), records: u32_at(24), length, crc: u32_at(32) })
+        Ok(ChunkHeader {
+            kind,
+            index,
+            chunk_number: u64_at(16),
+            records: u32_at(24),
+            length,
+            crc: u32_at(32),
+        })
     }
 }
 
 impl Loader {
     /// Loads the snapshot at `index`.
     pub fn new(index: Index) -> Loader {
-        let (waiting, parts) = (Vec::new(), Vec::new());
-        Loader { index, waiting, at: 0, number: 0, parts, open: None, complete: false }
+        let (partial_chunk, parts) = (Vec::new(), Vec::new());
+        Loader {
+            index,
+            partial_chunk,
+            offset: 0,
+            chunk_number: 0,
+            parts,
+            current_part: None,
+            is_complete: false,
+        }
     }
 
-    /// Takes the next bytes, in pieces of any size. Returns true when the closing chunk has arrived and everything matches it.
-    pub fn feed(&mut self, mut bytes: &[u8]) -> Result<bool, Damaged> {
+    /// Consumes the next bytes, in pieces of any size. Returns true once the footer has arrived and all tables match it.
+    pub fn feed(&mut self, mut bytes: &[u8]) -> Result<bool, SnapshotError> {
         // Only chunks that are split between calls are copied.
-        while !self.complete && !self.waiting.is_empty() {
-            let mut waiting = std::mem::take(&mut self.waiting);
-            let whole = waiting.first_chunk().map(|head| ChunkHead::decode(head, self.at, self.number));
-            let wanted = whole.transpose()?.map_or(HEAD, |head| head.whole());
-            let (piece, rest) = bytes.split_at(bytes.len().min(wanted - waiting.len()));
-            waiting.extend_from_slice(piece);
+        while !self.is_complete && !self.partial_chunk.is_empty() {
+            let mut partial_chunk = std::mem::take(&mut self.partial_chunk);
+            let decoded_header = partial_chunk
+                .first_chunk()
+                .map(|header| ChunkHeader::decode(header, self.offset, self.chunk_number));
+            let needed_len = decoded_header.transpose()?.map_or(HEADER_BYTES, |header| header.padded_len());
+            let (piece, rest) = bytes.split_at(bytes.len().min(needed_len - partial_chunk.len()));
+            partial_chunk.extend_from_slice(piece);
             bytes = rest;
-            let taken = self.chunks(&waiting)?;
-            if taken < waiting.len() {
-                self.waiting = waiting;
+            let consumed = self.load_chunks(&partial_chunk)?;
+            if consumed < partial_chunk.len() {
+                self.partial_chunk = partial_chunk;
             }
             if bytes.is_empty() {
-                return Ok(self.complete);
+                return Ok(self.is_complete);
             }
         }
-        let taken = self.chunks(bytes)?;
-        self.waiting.extend_from_slice(&bytes[taken..]);
-        Ok(self.complete)
+        let consumed = self.load_chunks(bytes)?;
+        self.partial_chunk.extend_from_slice(&bytes[consumed..]);
+        Ok(self.is_complete)
     }
 
     /// Loads the complete chunks at the start of `bytes`, and returns their size.
-    fn chunks(&mut self, bytes: &[u8]) -> Result<usize, Damaged> {
-        let mut taken = 0;
-        while !self.complete
-            && let Some(head) = bytes[taken..].first_chunk::<HEAD>()
+    fn load_chunks(&mut self, bytes: &[u8]) -> Result<usize, SnapshotError> {
+        let mut consumed = 0;
+        while !self.is_complete
+            && let Some(header) = bytes[consumed..].first_chunk::<HEADER_BYTES>()
         {
-            let head = ChunkHead::decode(head, self.at, self.number)?;
-            let Some(chunk) = bytes[taken..].get(..head.whole()) else { break };
-            // The zeros after a chunk are checked, too, so that every byte of a copy is verified.
-            if chunk[HEAD + head.length..].iter().any(|&byte| byte != 0) {
-                return Err(Damaged::Sum { number: self.number });
+            let header = ChunkHeader::decode(header, self.offset, self.chunk_number)?;
+            let Some(chunk) = bytes[consumed..].get(..header.padded_len()) else { break };
+            // Check the padding too, so that every byte of the snapshot is verified.
+            if chunk[HEADER_BYTES + header.length..].iter().any(|&byte| byte != 0) {
+                return Err(SnapshotError::Checksum { chunk_number: self.chunk_number });
             }
-            self.chunk(&head, &chunk[HEAD..HEAD + head.length])?;
-            self.at += chunk.len() as u64;
-            taken += chunk.len();
+            self.load_chunk(&header, &chunk[HEADER_BYTES..HEADER_BYTES + header.length])?;
+            self.offset += chunk.len() as u64;
+            consumed += chunk.len();
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
-    fn chunk(&mut self, head: &ChunkHead, body: &[u8]) -> Result<(), Damaged> {
-        let number = self.number;
-        if sum::crc32c(body) != head.crc {
-            return Err(Damaged::Sum { number });
+    fn load_chunk(&mut self, header: &ChunkHeader, body: &[u8]) -> Result<(), SnapshotError> {
+        let chunk_number = self.chunk_number;
+        if checksum::crc32c(body) != header.crc {
+            return Err(SnapshotError::Checksum { chunk_number });
         }
-        if head.index != self.index || head.number != number {
-            return Err(Damaged::Misplaced { number });
+        if header.index != self.index || header.chunk_number != chunk_number {
+            return Err(SnapshotError::Misplaced { chunk_number });
         }
-        self.number += 1;
-        match head.kind {
-            RECORDS => self.records(head.records, body, number),
-            BLOCK => self.block(head.records, body, number),
-            CLOSE => self.close(head.records, body, number),
-            _ => Err(Damaged::Shape { number }),
+        self.chunk_number += 1;
+        match header.kind {
+            KIND_RECORDS => self.load_records(header.records, body, chunk_number),
+            KIND_BLOCK => self.load_block(header.records, body, chunk_number),
+            KIND_FOOTER => self.load_footer(header.records, body, chunk_number),
+            _ => Err(SnapshotError::Malformed { chunk_number }),
         }
     }
 
-    fn records(&mut self, count: u32, mut body: &[u8], number: u64) -> Result<(), Damaged> {
+    fn load_records(&mut self, count: u32, mut body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
         for _ in 0..count {
-            let Some((head, rest)) = body.split_first_chunk::<RECORD>() else {
-                return Err(Damaged::Shape { number });
+            let Some((header, rest)) = body.split_first_chunk::<RECORD_HEADER_BYTES>() else {
+                return Err(SnapshotError::Malformed { chunk_number });
             };
-            let (realm, place) = (head[0], head[1]);
-            let key = usize::from(u16::from_le_bytes([head[2], head[3]]));
-            let value = u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize;
-            let Some((record, rest)) = rest.split_at_checked(key + value) else {
-                return Err(Damaged::Shape { number });
+            let (realm, table_number) = (header[0], header[1]);
+            let key_len = usize::from(u16::from_le_bytes([header[2], header[3]]));
+            let value_len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
+            let Some((record, rest)) = rest.split_at_checked(key_len + value_len) else {
+                return Err(SnapshotError::Malformed { chunk_number });
             };
             body = rest;
-            let Some(Growing::Table(table)) = self.part(realm, place) else {
-                return Err(Damaged::Misplaced { number });
+            let Some(PartBuilder::Table(table)) = self.part_builder(realm, table_number) else {
+                return Err(SnapshotError::Misplaced { chunk_number });
             };
-            let pushed = table.push(&record[..key], &record[key..]);
-            pushed.map_err(|source| Damaged::Order { number, source })?;
+            let result = table.push(&record[..key_len], &record[key_len..]);
+            result.map_err(|source| SnapshotError::OutOfOrder { chunk_number, source })?;
         }
-        if body.is_empty() { Ok(()) } else { Err(Damaged::Shape { number }) }
+        if body.is_empty() { Ok(()) } else { Err(SnapshotError::Malformed { chunk_number }) }
     }
 
-    fn block(&mut self, count: u32, body: &[u8], number: u64) -> Result<(), Damaged> {
-        let shape = Damaged::Shape { number };
-        let (head, rest) = body.split_first_chunk::<BLOCK_HEAD>().ok_or(shape.clone())?;
-        let (ends, bytes) = rest.split_at_checked(count as usize * 4).ok_or(shape)?;
-        let first = u64::from_le_bytes(head[8..].try_into().unwrap());
-        let Some(Growing::Trail(trail)) = self.part(head[0], head[1]) else {
-            return Err(Damaged::Misplaced { number });
+    fn load_block(&mut self, count: u32, body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
+        let malformed = SnapshotError::Malformed { chunk_number };
+        let (header, rest) = body.split_first_chunk::<BLOCK_HEADER_BYTES>().ok_or(malformed.clone())?;
+        let (ends, bytes) = rest.split_at_checked(count as usize * 4).ok_or(malformed)?;
+        let first = u64::from_le_bytes(header[8..].try_into().unwrap());
+        let Some(PartBuilder::History(history)) = self.part_builder(header[0], header[1]) else {
+            return Err(SnapshotError::Misplaced { chunk_number });
         };
-        let loaded = trail.load(first, ends.as_chunks().0, bytes);
-        loaded.map_err(|source| Damaged::Order { number, source })
+        let result = history.load(first, ends.as_chunks().0, bytes);
+        result.map_err(|source| SnapshotError::OutOfOrder { chunk_number, source })
     }
 
-    /// The current part; `None` if that part is already complete.
-    fn part(&mut self, realm: u8, place: u8) -> Option<&mut Growing> {
-        let current = self.open.as_ref().map(|(r, p, _)| (*r, *p));
-        if current != Some((realm, place)) {
-            if current.is_some_and(|current| current > (realm, place)) {
+    /// Returns the builder for this table, starting a new one if needed. Returns `None` if the table is out of order.
+    fn part_builder(&mut self, realm: u8, table_number: u8) -> Option<&mut PartBuilder> {
+        let current = self.current_part.as_ref().map(|(r, p, _)| (*r, *p));
+        if current != Some((realm, table_number)) {
+            if current.is_some_and(|current| current > (realm, table_number)) {
                 return None;
             }
-            self.shut();
-            let part = match place {
-                TRAIL => Growing::Trail(Trail::default()),
-                _ => Growing::Table(Builder::new()),
+            self.finish_part();
+            let part = match table_number {
+                HISTORY_TABLE => PartBuilder::History(History::default()),
+                _ => PartBuilder::Table(Builder::new()),
             };
-            self.open = Some((realm, place, part));
+            self.current_part = Some((realm, table_number, part));
         }
-        self.open.as_mut().map(|(_, _, part)| part)
+        self.current_part.as_mut().map(|(_, _, part)| part)
     }
 
-    fn shut(&mut self) {
-        if let Some((realm, place, part)) = self.open.take() {
-            self.parts.push((realm, place, part.finish()));
+    fn finish_part(&mut self) {
+        if let Some((realm, table_number, part)) = self.current_part.take() {
+            self.parts.push((realm, table_number, part.finish()));
         }
     }
 
-    fn close(&mut self, count: u32, body: &[u8], number: u64) -> Result<(), Damaged> {
-        self.shut();
-        if body.len() != count as usize * CLOSING {
-            return Err(Damaged::Shape { number });
+    fn load_footer(&mut self, count: u32, body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
+        self.finish_part();
+        if body.len() != count as usize * FOOTER_ENTRY_BYTES {
+            return Err(SnapshotError::Malformed { chunk_number });
         }
-        let mut named = Vec::new();
+        let mut verified_parts = Vec::new();
         let mut loaded = std::mem::take(&mut self.parts).into_iter().peekable();
-        for said in body.as_chunks::<CLOSING>().0 {
-            let (realm, place) = (said[0], said[1]);
-            let count = u64::from_le_bytes(said[8..16].try_into().unwrap());
-            let digest = u128::from_le_bytes(said[16..32].try_into().unwrap());
-            let found = loaded.next_if(|(r, p, _)| (*r, *p) == (realm, place));
-            let (_, _, part) = found.unwrap_or((realm, place, Loaded::empty(place)));
-            if part.sum() != (count, digest) {
-                return Err(Damaged::Digest { realm, table: place });
+        for entry in body.as_chunks::<FOOTER_ENTRY_BYTES>().0 {
+            let (realm, table_number) = (entry[0], entry[1]);
+            let count = u64::from_le_bytes(entry[8..16].try_into().unwrap());
+            let digest = u128::from_le_bytes(entry[16..32].try_into().unwrap());
+            let found = loaded.next_if(|(r, p, _)| (*r, *p) == (realm, table_number));
+            let (_, _, part) = found.unwrap_or((realm, table_number, LoadedPart::empty(table_number)));
+            if part.count_and_digest() != (count, digest) {
+                return Err(SnapshotError::DigestMismatch { realm, table: table_number });
             }
-            named.push((realm, place, part));
+            verified_parts.push((realm, table_number, part));
         }
         if let Some((realm, table, _)) = loaded.next() {
-            return Err(Damaged::Digest { realm, table });
+            return Err(SnapshotError::DigestMismatch { realm, table });
         }
-        self.parts = named;
-        self.complete = true;
+        self.parts = verified_parts;
+        self.is_complete = true;
         Ok(())
     }
 
-    /// The tables and trails that are complete.
-    pub fn parts(&self) -> &[(u8, u8, Loaded)] {
+    /// The tables and histories that are fully loaded.
+    pub fn parts(&self) -> &[(u8, u8, LoadedPart)] {
         &self.parts
     }
 
-    /// Takes the full pages of the current table. That table is then good only for its count and digest.
-    pub(crate) fn take_leaves(&mut self) -> Option<([u8; 2], Vec<crate::table::Image>)> {
-        let Some((realm, place, Growing::Table(table))) = &mut self.open else { return None };
-        Some(([*realm, *place], table.take_leaves()))
+    /// Removes and returns the full pages of the current table. Afterwards only that table's count and digest are valid.
+    pub(crate) fn take_leaves(&mut self) -> Option<([u8; 2], Vec<crate::table::LeafImage>)> {
+        let Some((realm, table_number, PartBuilder::Table(table))) = &mut self.current_part else {
+            return None;
+        };
+        Some(([*realm, *table_number], table.take_leaves()))
     }
 
-    /// Like `take_leaves`, for a caller that only checks the snapshot. It keeps the tables of the first realm.
+    /// Discards the full pages, for a caller that only verifies the snapshot. The tables of the first realm are kept.
     pub fn drop_leaves(&mut self) {
-        if self.open.as_ref().is_some_and(|(realm, ..)| *realm > 0) {
+        if self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0) {
             self.take_leaves();
         }
     }
 
     /// The tables of the first realm, which hold the feature level; `None` until they are complete.
-    pub fn first_realm(&self) -> Option<Vec<(u8, u8, Loaded)>> {
-        let view = |(realm, place, part): &(u8, u8, Loaded)| match part {
-            Loaded::Table(table) if *realm == 0 => Some((0, *place, Loaded::Table(table.view()))),
+    pub fn core_tables(&self) -> Option<Vec<(u8, u8, LoadedPart)>> {
+        let view = |(realm, table_number, part): &(u8, u8, LoadedPart)| match part {
+            LoadedPart::Table(table) if *realm == 0 => {
+                Some((0, *table_number, LoadedPart::Table(table.view())))
+            }
             _ => None,
         };
-        let is_past = self.complete || self.open.as_ref().is_some_and(|(realm, ..)| *realm > 0);
-        is_past.then(|| self.parts.iter().filter_map(view).collect())
+        let is_loaded = self.is_complete || self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0);
+        is_loaded.then(|| self.parts.iter().filter_map(view).collect())
     }
 
-    /// The tables and trails, sorted by realm and place.
-    pub fn finish(self) -> Result<Vec<(u8, u8, Loaded)>, Damaged> {
-        if self.complete { Ok(self.parts) } else { Err(Damaged::Short) }
+    /// Returns the tables and histories, sorted by realm and table number.
+    pub fn finish(self) -> Result<Vec<(u8, u8, LoadedPart)>, SnapshotError> {
+        if self.is_complete { Ok(self.parts) } else { Err(SnapshotError::Truncated) }
     }
 }
 

@@ -16,20 +16,21 @@ pub type ById<T> = BTreeMap<u64, T>;
 #[derive(Default)]
 pub struct Timers {
     timers: ById<Timer>,
-    /// An entry for every timer that is not expiring, never later than its deadline. Entries of removed or replaced
-    /// timers are skipped.
+    /// A min-heap of (time, id, generation). Each timer that is not expiring has an entry at or before its deadline. Entries of
+    /// removed or replaced timers are skipped.
     queue: BinaryHeap<Reverse<(Nanos, u64, u64)>>,
-    /// Every timer runs at least from this time on, since a new leader has not received any keep-alive yet.
-    led_from: Nanos,
-    births: u64,
+    /// The time at which this node became leader. No timer starts earlier, because a new leader has not seen the earlier
+    /// keep-alives.
+    leader_since: Nanos,
+    last_generation: u64,
 }
 
 struct Timer {
-    span: Nanos,
-    heard: Nanos,
-    /// Distinguishes it from earlier timers of the same id.
-    birth: u64,
-    expiring: bool,
+    timeout: Nanos,
+    renewed_at: Nanos,
+    /// Distinguishes this timer from earlier timers with the same id.
+    generation: u64,
+    is_expiring: bool,
 }
 
 impl Timers {
@@ -41,30 +42,32 @@ impl Timers {
         self.timers.is_empty()
     }
 
-    /// Sets a new timer, or a new timeout for an old one, which then starts again. `now` is when the command was
-    /// written: an old timer may have been renewed since, while the command was on its way.
-    pub fn set(&mut self, id: u64, span: Nanos, now: Nanos) {
-        self.births += 1;
-        let heard = self.timers.get(&id).map_or(now, |old| old.heard.max(now));
-        self.timers.insert(id, Timer { span, heard, birth: self.births, expiring: false });
-        self.queue.push(Reverse((now.plus(span), id, self.births)));
+    /// Creates a timer, or restarts it with a new timeout. `now` is the time at which the command was logged. A later renewal,
+    /// received while the command was in flight, is preserved.
+    pub fn set(&mut self, id: u64, timeout: Nanos, now: Nanos) {
+        self.last_generation += 1;
+        let renewed_at = self.timers.get(&id).map_or(now, |old| old.renewed_at.max(now));
+        self.timers
+            .insert(id, Timer { timeout, renewed_at, generation: self.last_generation, is_expiring: false });
+        self.queue.push(Reverse((now.plus(timeout), id, self.last_generation)));
     }
 
     pub fn remove(&mut self, id: u64) {
         self.timers.remove(&id);
-        // The queue keeps the entry of a removed timer until its time comes; limit these entries if many timers are
-        // short-lived.
+        // Removal leaves a stale queue entry. Purge those entries once they make up more than half of the queue.
         if self.queue.len() > 64 && self.queue.len() > 2 * self.timers.len() {
             let timers = &self.timers;
-            self.queue.retain(|Reverse((_, id, birth))| timers.get(id).is_some_and(|t| t.birth == *birth));
+            self.queue.retain(|Reverse((_, id, generation))| {
+                timers.get(id).is_some_and(|timer| timer.generation == *generation)
+            });
         }
     }
 
     /// Renews a timer. Returns false if it is unknown, or its expiry was already proposed.
-    pub fn touch(&mut self, id: u64, now: Nanos) -> bool {
+    pub fn renew(&mut self, id: u64, now: Nanos) -> bool {
         match self.timers.get_mut(&id) {
-            Some(timer) if !timer.expiring => {
-                timer.heard = timer.heard.max(now);
+            Some(timer) if !timer.is_expiring => {
+                timer.renewed_at = timer.renewed_at.max(now);
                 true
             }
             _ => false,
@@ -72,62 +75,64 @@ impl Timers {
     }
 
     /// The time until the deadline.
-    pub fn left(&self, id: u64, now: Nanos) -> Option<Nanos> {
+    pub fn remaining(&self, id: u64, now: Nanos) -> Option<Nanos> {
         self.timers.get(&id).map(|timer| self.deadline(timer).since(now))
     }
 
-    /// An epoch begins: all timers start again. In an earlier epoch, this node's clock may have been ahead of the
-    /// cluster time from which the cluster has continued.
-    pub fn lead(&mut self, now: Nanos) {
+    /// Restarts all timers at the start of an epoch. Renewal times are capped at `now`, because this node's clock in an earlier
+    /// epoch may have been ahead of the current cluster time.
+    pub fn restart_all(&mut self, now: Nanos) {
         if planted::is(Bug::RestartNoTimers) {
             return;
         }
-        self.led_from = now;
+        self.leader_since = now;
         let restart = |(&id, timer): (&u64, &mut Timer)| {
-            (timer.heard, timer.expiring) = (timer.heard.min(now), false);
-            Reverse((now.plus(timer.span), id, timer.birth))
+            (timer.renewed_at, timer.is_expiring) = (timer.renewed_at.min(now), false);
+            Reverse((now.plus(timer.timeout), id, timer.generation))
         };
         self.queue = self.timers.iter_mut().map(restart).collect();
     }
 
     fn deadline(&self, timer: &Timer) -> Nanos {
-        timer.heard.max(self.led_from).plus(timer.span)
+        timer.renewed_at.max(self.leader_since).plus(timer.timeout)
     }
 
-    /// Calls `expire` for at most `limit` timers that have run out; only once for each timer in an epoch.
-    pub fn due(&mut self, now: Nanos, limit: usize, mut expire: impl FnMut(u64)) {
-        let mut left = limit;
-        // Timers that were renewed are examined, too, so their number is also limited.
+    /// Calls `expire` for up to `limit` timers whose deadline has passed. Each timer expires at most once per epoch.
+    pub fn expire_due(&mut self, now: Nanos, limit: usize, mut expire: impl FnMut(u64)) {
+        let mut remaining = limit;
+        // Requeueing renewed timers also costs time, so bound the total number of iterations.
         for _ in 0..limit.saturating_mul(4) {
-            let Some(&Reverse((at, id, birth))) = self.queue.peek() else { return };
-            if at > now || left == 0 {
+            let Some(&Reverse((time, id, generation))) = self.queue.peek() else { return };
+            if time > now || remaining == 0 {
                 return;
             }
             self.queue.pop();
-            let Some(timer) = self.timers.get(&id).filter(|timer| timer.birth == birth) else { continue };
+            let Some(timer) = self.timers.get(&id).filter(|timer| timer.generation == generation) else {
+                continue;
+            };
             let deadline = self.deadline(timer);
-            if planted::is(Bug::ExpireOnlyHeard) && timer.heard < self.led_from {
+            if planted::is(Bug::ExpireOnlyHeard) && timer.renewed_at < self.leader_since {
                 continue;
             }
             if deadline > now {
-                self.queue.push(Reverse((deadline, id, birth)));
+                self.queue.push(Reverse((deadline, id, generation)));
                 continue;
             }
             if let Some(timer) = self.timers.get_mut(&id) {
-                timer.expiring = true;
+                timer.is_expiring = true;
             }
             expire(id);
-            left -= 1;
+            remaining -= 1;
         }
     }
 
-    /// The earliest time at which `due` may find something.
-    pub fn next_due(&self) -> Nanos {
-        self.queue.peek().map_or(Nanos::MAX, |Reverse((at, _, _))| *at)
+    /// The earliest time at which `expire_due` may find something.
+    pub fn next_deadline(&self) -> Nanos {
+        self.queue.peek().map_or(Nanos::MAX, |Reverse((time, _, _))| *time)
     }
 
     pub fn clear(&mut self) {
-        *self = Timers { births: self.births, ..Timers::default() };
+        *self = Timers { last_generation: self.last_generation, ..Timers::default() };
     }
 }
 
@@ -135,27 +140,27 @@ impl Timers {
 mod tests {
     use super::*;
 
-    fn due(timers: &mut Timers, now: u64) -> Vec<u64> {
+    fn expire_due(timers: &mut Timers, now: u64) -> Vec<u64> {
         let mut ids = Vec::new();
-        timers.due(Nanos(now), 100, |id| ids.push(id));
+        timers.expire_due(Nanos(now), 100, |id| ids.push(id));
         ids
     }
 
     #[test]
-    fn untouched_timers_expire_once() {
+    fn unrenewed_timers_expire_once() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
         timers.set(2, Nanos(10), Nanos(0));
-        assert!(timers.touch(2, Nanos(5)));
-        assert_eq!(timers.next_due(), Nanos(10));
-        assert!(due(&mut timers, 9).is_empty());
-        assert_eq!(due(&mut timers, 10), [1]);
-        assert!(!timers.touch(1, Nanos(10)), "proposed: too late");
-        assert!(due(&mut timers, 14).is_empty());
-        assert_eq!(due(&mut timers, 15), [2]);
+        assert!(timers.renew(2, Nanos(5)));
+        assert_eq!(timers.next_deadline(), Nanos(10));
+        assert!(expire_due(&mut timers, 9).is_empty());
+        assert_eq!(expire_due(&mut timers, 10), [1]);
+        assert!(!timers.renew(1, Nanos(10)), "proposed: too late");
+        assert!(expire_due(&mut timers, 14).is_empty());
+        assert_eq!(expire_due(&mut timers, 15), [2]);
         timers.remove(1);
         timers.set(1, Nanos(10), Nanos(16));
-        assert!(timers.touch(1, Nanos(16)), "a new one of the same name");
+        assert!(timers.renew(1, Nanos(16)), "a new one of the same name");
     }
 
     #[test]
@@ -163,12 +168,12 @@ mod tests {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
         timers.set(2, Nanos(10), Nanos(0));
-        timers.due(Nanos(10), 1, |_| {});
-        timers.lead(Nanos(100));
-        assert!(timers.touch(1, Nanos(100)) && timers.touch(2, Nanos(101)), "deposed first: it lives");
-        assert!(due(&mut timers, 109).is_empty());
-        assert_eq!(due(&mut timers, 110), [1]);
-        assert_eq!(due(&mut timers, 111), [2]);
+        timers.expire_due(Nanos(10), 1, |_| {});
+        timers.restart_all(Nanos(100));
+        assert!(timers.renew(1, Nanos(100)) && timers.renew(2, Nanos(101)), "deposed first: it lives");
+        assert!(expire_due(&mut timers, 109).is_empty());
+        assert_eq!(expire_due(&mut timers, 110), [1]);
+        assert_eq!(expire_due(&mut timers, 111), [2]);
     }
 
     /// Regression (sessions, seed 16): in an idle cluster, a re-elected leader counted from a time in its earlier epoch that was
@@ -177,23 +182,23 @@ mod tests {
     fn a_fast_clock_in_an_earlier_epoch_does_not_delay_expiry() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
-        assert!(timers.touch(1, Nanos(500)));
-        timers.lead(Nanos(500));
-        timers.lead(Nanos(20));
-        assert_eq!(timers.next_due(), Nanos(30));
-        assert_eq!(due(&mut timers, 30), [1]);
+        assert!(timers.renew(1, Nanos(500)));
+        timers.restart_all(Nanos(500));
+        timers.restart_all(Nanos(20));
+        assert_eq!(timers.next_deadline(), Nanos(30));
+        assert_eq!(expire_due(&mut timers, 30), [1]);
     }
 
-    /// Sessions in virtual time, seed 4: a session that moved expired 138 ms early, because the leader applied the move
-    /// after a later sign of life.
+    /// Regression (sessions, seed 4): a session that moved expired 138 ms early, because the leader applied the move after a
+    /// later keep-alive.
     #[test]
-    fn resetting_a_timer_preserves_a_later_touch() {
+    fn resetting_a_timer_preserves_a_later_renewal() {
         let mut timers = Timers::default();
         timers.set(1, Nanos(10), Nanos(0));
-        assert!(timers.touch(1, Nanos(7)));
+        assert!(timers.renew(1, Nanos(7)));
         timers.set(1, Nanos(10), Nanos(4));
-        assert!(due(&mut timers, 16).is_empty());
-        assert_eq!(due(&mut timers, 17), [1]);
+        assert!(expire_due(&mut timers, 16).is_empty());
+        assert_eq!(expire_due(&mut timers, 17), [1]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Variable-length numbers: seven bits in each byte, lowest first; all bytes but the last have the eighth bit set.
+//! Unsigned LEB128 integers. Each byte holds seven bits, lowest first, and all bytes except the last have the high bit set.
 
 #[inline]
-pub fn write(mut number: u64, out: &mut Vec<u8>) {
+pub fn encode(mut number: u64, out: &mut Vec<u8>) {
     while number >= 128 {
         out.push(number as u8 | 128);
         number >>= 7;
@@ -9,18 +9,18 @@ pub fn write(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-/// Takes a number off the front.
+/// Decodes a number and advances `input` past it.
 #[inline]
-pub fn take(input: &mut &[u8]) -> Option<u64> {
+pub fn decode(input: &mut &[u8]) -> Option<u64> {
     if let [byte @ ..128, rest @ ..] = *input {
         *input = rest;
         return Some((*byte).into());
     }
     let mut number = 0;
-    for (at, &byte) in input.iter().enumerate().take(10) {
-        number |= u64::from(byte & 127) << (7 * at);
+    for (index, &byte) in input.iter().enumerate().take(10) {
+        number |= u64::from(byte & 127) << (7 * index);
         if byte < 128 {
-            *input = &input[at + 1..];
+            *input = &input[index + 1..];
             return Some(number);
         }
     }
@@ -29,12 +29,12 @@ pub fn take(input: &mut &[u8]) -> Option<u64> {
 
 /// Takes `count` bytes off the front.
 #[inline]
-pub fn bytes<'a>(input: &mut &'a [u8], count: u64) -> Option<&'a [u8]> {
+pub fn take_bytes<'a>(input: &mut &'a [u8], count: u64) -> Option<&'a [u8]> {
     input.split_off(..usize::try_from(count).ok()?)
 }
 
 /// Takes a fixed number of bytes off the front.
 #[inline]
-pub fn array<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
+pub fn take_array<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     input.split_off(..N)?.try_into().ok()
 }

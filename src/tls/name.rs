@@ -1,9 +1,9 @@
 //! A certificate's subject in the notation of RFC 2253, as ZooKeeper's x509 scheme uses it.
 
-use quorate_base::der::take;
+use quorate_base::der::take_element;
 
-/// Attributes with a name. All others are written as their OID and the bytes of the value.
-const NAMES: [(&[u8], &str); 9] = [
+/// The attributes that have a short name. Other attributes are written as their OID and a hex-encoded value.
+const ATTRIBUTE_NAMES: [(&[u8], &str); 9] = [
     (&[0x55, 4, 3], "CN"),
     (&[0x55, 4, 7], "L"),
     (&[0x55, 4, 8], "ST"),
@@ -19,43 +19,44 @@ const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const OID: u8 = 0x06;
 
-/// `name` is the content of a `Name`: sets of attributes, the most general first. `None`: it is malformed.
-pub fn rfc2253(mut name: &[u8]) -> Option<String> {
+/// Formats the DER content of an X.509 `Name`, which lists attribute sets with the most general first. Returns `None` if it is
+/// malformed.
+pub fn format_rfc2253(mut name: &[u8]) -> Option<String> {
     let mut parts = Vec::new();
     while !name.is_empty() {
-        let (tag, mut set) = take(&mut name)?;
-        let mut joint = Vec::new();
+        let (tag, mut set) = take_element(&mut name)?;
+        let mut attributes = Vec::new();
         while tag == SET && !set.is_empty() {
-            let (SEQUENCE, mut pair) = take(&mut set)? else { return None };
-            let (OID, oid) = take(&mut pair)? else { return None };
-            let whole = pair;
-            let (kind, value) = take(&mut pair)?;
-            joint.push(attribute(oid, kind, value, whole));
+            let (SEQUENCE, mut pair) = take_element(&mut set)? else { return None };
+            let (OID, oid) = take_element(&mut pair)? else { return None };
+            let encoded = pair;
+            let (kind, value) = take_element(&mut pair)?;
+            attributes.push(format_attribute(oid, kind, value, encoded));
         }
-        (tag == SET).then(|| parts.push(joint.join("+")))?;
+        (tag == SET).then(|| parts.push(attributes.join("+")))?;
     }
     parts.reverse();
     Some(parts.join(","))
 }
 
-fn attribute(oid: &[u8], kind: u8, value: &[u8], whole: &[u8]) -> String {
+fn format_attribute(oid: &[u8], kind: u8, value: &[u8], encoded: &[u8]) -> String {
     // UTF8String, PrintableString, TeletexString, IA5String. BMPString and similar types are written as bytes.
     let text = matches!(kind, 12 | 19 | 20 | 22).then(|| std::str::from_utf8(value).ok()).flatten();
-    match (NAMES.iter().find(|(known, _)| *known == oid), text) {
-        (Some((_, name)), Some(text)) => format!("{name}={}", escaped(text)),
-        (known, _) => {
-            let hex: String = hex::encode(whole);
-            format!("{}=#{hex}", known.map_or_else(|| dotted(oid), |(_, name)| (*name).to_owned()))
+    match (ATTRIBUTE_NAMES.iter().find(|(entry, _)| *entry == oid), text) {
+        (Some((_, name)), Some(text)) => format!("{name}={}", escape(text)),
+        (entry, _) => {
+            let hex: String = hex::encode(encoded);
+            format!("{}=#{hex}", entry.map_or_else(|| format_oid(oid), |(_, name)| (*name).to_owned()))
         }
     }
 }
 
-fn escaped(text: &str) -> String {
+fn escape(text: &str) -> String {
     let last = text.chars().count().saturating_sub(1);
     let mut out = String::new();
-    for (nth, c) in text.chars().enumerate() {
-        let edge = c == ' ' && (nth == 0 || nth == last) || c == '#' && nth == 0;
-        if edge || matches!(c, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
+    for (index, c) in text.chars().enumerate() {
+        let is_special_position = c == ' ' && (index == 0 || index == last) || c == '#' && index == 0;
+        if is_special_position || matches!(c, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
             out.push('\\');
         }
         out.push(c);
@@ -63,7 +64,7 @@ fn escaped(text: &str) -> String {
     out
 }
 
-fn dotted(oid: &[u8]) -> String {
+fn format_oid(oid: &[u8]) -> String {
     let mut numbers = Vec::new();
     let mut number = 0u64;
     for &byte in oid {
@@ -96,19 +97,19 @@ mod tests {
             pair(&[0x55, 4, 10], 12, b"a,b"),
             pair(&[0x55, 4, 3], 12, b" ann "),
         ];
-        assert_eq!(rfc2253(&name.concat()).unwrap(), "CN=\\ ann\\ ,O=a\\,b,C=DE");
-        let unknown = pair(&[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 9, 1], 22, b"a@b");
-        assert_eq!(rfc2253(&unknown).unwrap(), "1.2.840.113549.1.9.1=#1603614062");
-        assert_eq!(rfc2253(b""), Some(String::new()));
+        assert_eq!(format_rfc2253(&name.concat()).unwrap(), "CN=\\ ann\\ ,O=a\\,b,C=DE");
+        let unknown_attribute = pair(&[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 1, 9, 1], 22, b"a@b");
+        assert_eq!(format_rfc2253(&unknown_attribute).unwrap(), "1.2.840.113549.1.9.1=#1603614062");
+        assert_eq!(format_rfc2253(b""), Some(String::new()));
     }
 
     #[test]
-    fn malformed_names_are_refused() {
-        let sound = pair(&[0x55, 4, 3], 12, b"ann");
-        for end in 1..sound.len() {
-            assert_eq!(rfc2253(&sound[..end]), None, "{end}");
+    fn malformed_names_are_rejected() {
+        let valid_name = pair(&[0x55, 4, 3], 12, b"ann");
+        for end in 1..valid_name.len() {
+            assert_eq!(format_rfc2253(&valid_name[..end]), None, "{end}");
         }
-        assert_eq!(rfc2253(&[0x30, 0]), None);
-        assert_eq!(rfc2253(&[SET, 0x85, 1, 1, 1, 1, 1]), None);
+        assert_eq!(format_rfc2253(&[0x30, 0]), None);
+        assert_eq!(format_rfc2253(&[SET, 0x85, 1, 1, 1, 1, 1]), None);
     }
 }

@@ -10,29 +10,32 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
-use crate::{BadTls, Dialled, Names, Shown, Trust, bad, certificates, name, provider, shown, words};
+use crate::{
+    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error,
+    load_certificates, name, provider, tls_error,
+};
 
-/// The files of this node's certificate (followed by intermediates), its key, and the trusted authorities.
+/// The TLS settings of a node. `cert` holds the node's certificate, followed by any intermediates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Paths {
+pub struct TlsOptions {
     pub cert: PathBuf,
     pub key: PathBuf,
-    /// The authorities whose certificates are trusted. Without them clients need no certificate.
+    /// The file of trusted CA certificates. Without it, clients need no certificate.
     pub ca: Option<PathBuf>,
-    /// Revocation lists.
+    /// The file of certificate revocation lists (CRLs).
     pub crl: Option<PathBuf>,
     /// Accepts only TLS 1.3.
-    pub is_strict: bool,
-    /// The names that others' certificates must have.
-    pub names: Names,
+    pub tls13_only: bool,
+    /// The names that remote certificates must have.
+    pub allowed_names: AllowedNames,
 }
 
-/// The content of the files.
-pub struct Papers {
-    paths: Paths,
+/// The certificate chain, private key and trust store loaded from the files in [`TlsOptions`].
+pub struct Credentials {
+    options: TlsOptions,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    trust: Option<Arc<Trust>>,
+    trust: Option<Arc<TrustStore>>,
 }
 
 /// The name in a node's certificate that proves its id.
@@ -40,9 +43,9 @@ pub fn node_name(id: NodeId) -> String {
     format!("node-{id}.quorate")
 }
 
-const STRICT: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
+const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-impl Paths {
+impl TlsOptions {
     pub fn files(&self) -> impl Iterator<Item = &Path> {
         [Some(&self.cert), Some(&self.key), self.ca.as_ref(), self.crl.as_ref()]
             .into_iter()
@@ -51,34 +54,34 @@ impl Paths {
     }
 
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
-        if self.is_strict { STRICT } else { rustls::DEFAULT_VERSIONS }
+        if self.tls13_only { TLS13_ONLY } else { rustls::DEFAULT_VERSIONS }
     }
 }
 
-impl Papers {
+impl Credentials {
     /// Reads the files, and checks that the key belongs to the certificate.
-    pub fn load(paths: &Paths) -> Result<Papers, BadTls> {
-        let key = PrivateKeyDer::from_pem_file(&paths.key)
-            .map_err(|why| bad(&paths.key, format!("no private key can be read: {why}")))?;
-        let chain = certificates(&paths.cert)?;
-        let trust = paths.ca.as_ref().map(|ca| Trust::load(ca, paths.crl.as_deref()).map(Arc::new));
-        let papers = Papers { paths: paths.clone(), chain, key, trust: trust.transpose()? };
-        papers.server(true, false)?;
-        Ok(papers)
+    pub fn load(options: &TlsOptions) -> Result<Credentials, TlsError> {
+        let key = PrivateKeyDer::from_pem_file(&options.key)
+            .map_err(|error| tls_error(&options.key, format!("no private key can be read: {error}")))?;
+        let chain = load_certificates(&options.cert)?;
+        let trust = options.ca.as_ref().map(|ca| TrustStore::load(ca, options.crl.as_deref()).map(Arc::new));
+        let credentials = Credentials { options: options.clone(), chain, key, trust: trust.transpose()? };
+        credentials.server_config(true, false)?;
+        Ok(credentials)
     }
 
-    /// Checks that this node's certificate is valid today for those who trust the same authorities.
-    pub fn check(&self) -> Result<(), BadTls> {
+    /// Checks that this node's certificate is currently valid according to its own CA file.
+    pub fn check(&self) -> Result<(), TlsError> {
         let Some(trust) = &self.trust else { return Ok(()) };
         let roots = trust.roots_for(&self.chain[0]);
         roots.and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now())).map_err(
-            |why| {
-                let ca = self.paths.ca.as_deref().unwrap_or(Path::new("")).display();
-                let why = words(&why);
-                bad(
-                    &self.paths.cert,
+            |error| {
+                let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
+                let error = describe_error(&error);
+                tls_error(
+                    &self.options.cert,
                     format!(
-                        "verification against the authority in {ca} failed: {why}; have that authority issue \
+                        "verification against the authority in {ca} failed: {error}; have that authority issue \
                 a new certificate"
                     ),
                 )
@@ -87,37 +90,37 @@ impl Papers {
     }
 
     /// The nodes whose ids this certificate proves.
-    pub fn nodes(&self) -> Vec<NodeId> {
-        nodes(&self.chain[0])
+    pub fn node_ids(&self) -> Vec<NodeId> {
+        node_ids(&self.chain[0])
     }
 
-    pub fn trust(&self) -> Option<Arc<Trust>> {
+    pub fn trust(&self) -> Option<Arc<TrustStore>> {
         self.trust.clone()
     }
 
-    /// Describes the certificates and lists in use.
-    pub fn shown(&self) -> Vec<Shown> {
-        let own = shown::certificate("certificate", &self.paths.cert, &self.chain[0]);
-        let trusted = self.trust.as_ref().map(|trust| trust.shown()).unwrap_or_default();
-        [vec![own], trusted].concat()
+    /// Describes the certificates and revocation lists in use.
+    pub fn describe(&self) -> Vec<CertInfo> {
+        let cert_info = cert_info::describe_cert("certificate", &self.options.cert, &self.chain[0]);
+        let trusted = self.trust.as_ref().map(|trust| trust.describe()).unwrap_or_default();
+        [vec![cert_info], trusted].concat()
     }
 
-    /// The configuration for a door with this certificate. `required`: clients without a certificate are refused. `http2`: the
-    /// door also offers HTTP/2, which clients prefer.
-    pub fn server(&self, required: bool, http2: bool) -> Result<Arc<ServerConfig>, BadTls> {
+    /// Builds the server configuration for a door. `require_cert` rejects clients without a certificate. `http2` offers HTTP/2 as
+    /// the preferred ALPN protocol.
+    pub fn server_config(&self, require_cert: bool, http2: bool) -> Result<Arc<ServerConfig>, TlsError> {
         let verifier = match &self.trust {
-            Some(trust) => trust.callers(required, self.paths.names.clone()),
+            Some(trust) => trust.client_verifier(require_cert, self.options.allowed_names.clone()),
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let config =
-            ServerConfig::builder_with_provider(provider()).with_protocol_versions(self.paths.versions());
+            ServerConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
             config
                 .with_client_cert_verifier(verifier)
                 .with_single_cert(self.chain.clone(), self.key.clone_key())
         });
-        let mut config = config.map_err(|e| self.mismatch(&e))?;
-        // No state is kept for connections that have ended, and no tickets are sent that a client did not ask for.
+        let mut config = config.map_err(|e| self.key_mismatch(&e))?;
+        // Send no TLS 1.3 session tickets, which would keep state for closed connections.
         config.send_tls13_tickets = 0;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         if http2 {
@@ -126,62 +129,66 @@ impl Papers {
         Ok(Arc::new(config))
     }
 
-    /// The configuration for dialling peers. They see this certificate. The peer stage checks which node answers.
-    pub fn client(&self, names: &Names) -> Result<Arc<ClientConfig>, BadTls> {
+    /// Builds the configuration for dialling peers, with this node's certificate as the client certificate. The peer stage checks
+    /// the remote node's id.
+    pub fn client_config(&self, allowed_names: &AllowedNames) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = match &self.trust {
-            Some(trust) => trust.dialled(names.clone()),
-            None => Dialled::anybody(),
+            Some(trust) => trust.server_verifier(allowed_names.clone()),
+            None => ServerVerifier::accept_any(),
         };
         let config =
-            ClientConfig::builder_with_provider(provider()).with_protocol_versions(self.paths.versions());
+            ClientConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
-            let verified = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-            verified.with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+            let builder = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+            builder.with_client_auth_cert(self.chain.clone(), self.key.clone_key())
         });
-        let mut config = config.map_err(|e| self.mismatch(&e))?;
+        let mut config = config.map_err(|e| self.key_mismatch(&e))?;
         config.resumption = Resumption::disabled();
         config.enable_sni = false;
         Ok(Arc::new(config))
     }
 
-    fn mismatch(&self, why: &Error) -> BadTls {
-        let cert = self.paths.cert.display();
-        bad(&self.paths.key, format!("not the key of the certificate in {cert}: {why}"))
+    fn key_mismatch(&self, error: &Error) -> TlsError {
+        let cert = self.options.cert.display();
+        tls_error(&self.options.key, format!("not the key of the certificate in {cert}: {error}"))
     }
 }
 
-/// The configuration for a server that cannot prove its identity: the connection is encrypted, and that is all.
-pub fn client_of_anybody() -> Arc<ClientConfig> {
+/// Builds a client configuration that encrypts the connection but does not authenticate the server.
+pub fn insecure_client_config() -> Arc<ClientConfig> {
     let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config.expect("ring knows them all").dangerous();
-    Arc::new(config.with_custom_certificate_verifier(Arc::new(Dialled::anybody())).with_no_client_auth())
+    Arc::new(
+        config.with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any())).with_no_client_auth(),
+    )
 }
 
-/// The identity in the certificate that the other side has proven to own.
-pub fn identity(shown: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
-    let own = shown?.first()?;
+/// Returns the identity in a certificate chain that the handshake has verified.
+pub fn identity(chain: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
+    let end_entity = chain?.first()?;
     let mut subject = RootCertStore::empty();
-    let _ = subject.add(own.clone()); // Only parses the subject; this store verifies nothing.
-    let subject = subject.roots.first().and_then(|read| name::rfc2253(&read.subject)).unwrap_or_default();
-    Some(Arc::new(Identity { subject, nodes: nodes(own), hosts: shown::hosts(own) }))
+    let _ = subject.add(end_entity.clone()); // Only parses the subject; this store verifies nothing.
+    let subject =
+        subject.roots.first().and_then(|anchor| name::format_rfc2253(&anchor.subject)).unwrap_or_default();
+    Some(Arc::new(Identity { subject, nodes: node_ids(end_entity), hosts: cert_info::hosts(end_entity) }))
 }
 
-fn nodes(certificate: &CertificateDer<'_>) -> Vec<NodeId> {
+fn node_ids(certificate: &CertificateDer<'_>) -> Vec<NodeId> {
     let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return Vec::new() };
-    let speaks = |id: &NodeId| {
+    let is_valid_for = |id: &NodeId| {
         let name = ServerName::try_from(node_name(*id)).expect("a name of letters, digits and dots");
         rustls::client::verify_server_name(&parsed, &name).is_ok()
     };
-    (1..=u8::MAX).map(NodeId).filter(speaks).collect()
+    (1..=u8::MAX).map(NodeId).filter(is_valid_for).collect()
 }
 
 fn verify(
     certificate: &CertificateDer<'_>,
-    between: &[CertificateDer<'_>],
+    intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
     now: UnixTime,
 ) -> Result<(), Error> {
     let parsed = ParsedCertificate::try_from(certificate)?;
-    let known = provider().signature_verification_algorithms.all;
-    rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, roots, between, now, known)
+    let algorithms = provider().signature_verification_algorithms.all;
+    rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-/// Reads and writes like the socket below it, including its timeouts. After a timeout the next call continues where the last
-/// one stopped.
+/// A TCP stream with optional TLS. The stream's timeouts apply to reads and writes, and a call that timed out can be retried
+/// without losing data.
 pub enum Socket {
     Plain(TcpStream),
     Tls(Box<(ClientConnection, TcpStream)>),
@@ -27,23 +27,23 @@ impl Socket {
     pub fn stream(&self) -> &TcpStream {
         match self {
             Socket::Plain(stream) => stream,
-            Socket::Tls(both) => &both.1,
+            Socket::Tls(tls) => &tls.1,
         }
     }
 
-    /// Whether accepted bytes have not been sent yet.
-    pub fn holds_back(&self) -> bool {
-        matches!(self, Socket::Tls(both) if both.0.wants_write())
+    /// Whether the TLS session has buffered output.
+    pub fn has_pending_output(&self) -> bool {
+        matches!(self, Socket::Tls(tls) if tls.0.wants_write())
     }
 
     pub fn is_handshaking(&self) -> bool {
-        matches!(self, Socket::Tls(both) if both.0.is_handshaking())
+        matches!(self, Socket::Tls(tls) if tls.0.is_handshaking())
     }
 
-    /// Sends the bytes that are held back.
-    pub fn push(&mut self) -> io::Result<()> {
-        let Socket::Tls(both) = self else { return Ok(()) };
-        let (session, stream) = &mut **both;
+    /// Sends the TLS session's buffered output.
+    pub fn flush_tls(&mut self) -> io::Result<()> {
+        let Socket::Tls(tls) = self else { return Ok(()) };
+        let (session, stream) = &mut **tls;
         while session.wants_write() {
             if session.write_tls(stream)? == 0 {
                 return Err(ErrorKind::WriteZero.into());
@@ -54,23 +54,23 @@ impl Socket {
 }
 
 impl Read for Socket {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let (session, stream) = match self {
-            Socket::Plain(stream) => return stream.read(into),
-            Socket::Tls(both) => &mut **both,
+            Socket::Plain(stream) => return stream.read(buf),
+            Socket::Tls(tls) => &mut **tls,
         };
         loop {
-            match session.reader().read(into) {
+            match session.reader().read(buf) {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                // A server that dies sends no close_notify. Frames have a length, so a cut one is noticed anyway.
+                // A crashed server sends no close_notify. Frames carry their length, so truncation is still detected.
                 Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(0),
-                read => return read,
+                result => return result,
             }
-            // Reading goes on even if the output cannot be sent now: the server may wait for this side to read.
+            // Keep reading even if the output is blocked, because the server may be waiting for this side to read.
             while session.wants_write() {
                 match session.write_tls(stream) {
                     Ok(_) => {}
-                    Err(e) if is_wait(&e) => break,
+                    Err(e) if is_retryable(&e) => break,
                     Err(e) => return Err(e),
                 }
             }
@@ -80,33 +80,33 @@ impl Read for Socket {
                     "it closed the connection during the TLS handshake",
                 ));
             }
-            if let Err(why) = session.process_new_packets() {
+            if let Err(error) = session.process_new_packets() {
                 let _ = session.write_tls(stream); // Sends the alert.
-                return Err(io::Error::new(ErrorKind::InvalidData, super::words(&why)));
+                return Err(io::Error::new(ErrorKind::InvalidData, super::describe_error(&error)));
             }
         }
     }
 }
 
 impl Write for Socket {
-    /// Accepts nothing until all held bytes are sent.
+    /// Accepts no new bytes until all buffered output is sent.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.push()?;
-        let taken = match self {
+        self.flush_tls()?;
+        let written = match self {
             Socket::Plain(stream) => return stream.write(bytes),
-            Socket::Tls(both) => both.0.writer().write(bytes)?,
+            Socket::Tls(tls) => tls.0.writer().write(bytes)?,
         };
-        match self.push() {
-            Err(e) if !is_wait(&e) => Err(e),
-            _ => Ok(taken),
+        match self.flush_tls() {
+            Err(e) if !is_retryable(&e) => Err(e),
+            _ => Ok(written),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.push()
+        self.flush_tls()
     }
 }
 
-fn is_wait(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }

@@ -1,4 +1,4 @@
-//! Which certificates of an authority file may issue others.
+//! Tests which certificates in a CA file may issue other certificates.
 
 use std::path::Path;
 
@@ -16,15 +16,15 @@ fn params(name: &str) -> CertificateParams {
 }
 
 /// Whether a door, a dialling peer and a client accept the certificate.
-fn verdicts(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
-    let (trust, now) = (Trust::load(ca, None).unwrap(), UnixTime::now());
+fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
+    let (trust, now) = (TrustStore::load(ca, None).unwrap(), UnixTime::now());
     let name = ServerName::try_from("localhost").unwrap();
     let config =
         ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let config = config.with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
     let mut server = ServerConnection::new(config.into()).unwrap();
-    let mut client = ClientConnection::new(client(ca, None).unwrap(), name.clone()).unwrap();
+    let mut client = ClientConnection::new(client_config(ca, None).unwrap(), name.clone()).unwrap();
     let (mut hello, mut response) = (Vec::new(), Vec::new());
     client.write_tls(&mut hello).unwrap();
     server.read_tls(&mut &hello[..]).unwrap();
@@ -32,8 +32,11 @@ fn verdicts(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> 
     server.write_tls(&mut response).unwrap();
     client.read_tls(&mut &response[..]).unwrap();
     [
-        trust.callers(true, Names::Any).verify_client_cert(certificate, &[], now).is_ok(),
-        trust.dialled(Names::Any).verify_server_cert(certificate, &[], &name, &[], now).is_ok(),
+        trust.client_verifier(true, AllowedNames::Any).verify_client_cert(certificate, &[], now).is_ok(),
+        trust
+            .server_verifier(AllowedNames::Any)
+            .verify_server_cert(certificate, &[], &name, &[], now)
+            .is_ok(),
         client.process_new_packets().is_ok() && !client.is_handshaking(),
     ]
 }
@@ -41,10 +44,10 @@ fn verdicts(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> 
 #[test]
 fn only_an_authority_issues_certificates() {
     let authority = || IsCa::Ca(BasicConstraints::Unconstrained);
-    let mut other = params("another authority");
-    other.is_ca = authority();
-    let other = other.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
-    for (is_ca, usages, may_issue) in [
+    let mut other_ca = params("another authority");
+    other_ca.is_ca = authority();
+    let other_ca = other_ca.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+    for (is_ca, usages, can_issue) in [
         (authority(), vec![], true),
         (authority(), vec![KeyUsagePurpose::KeyCertSign], true),
         (IsCa::ExplicitNoCa, vec![], false),
@@ -52,16 +55,20 @@ fn only_an_authority_issues_certificates() {
         (authority(), vec![KeyUsagePurpose::DigitalSignature], false),
     ] {
         let (case, key) = (format!("{is_ca:?} with {usages:?}"), KeyPair::generate().unwrap());
-        let mut listed = params("listed");
-        (listed.is_ca, listed.key_usages) = (is_ca, usages);
-        let own = listed.self_signed(&key).unwrap();
-        let issued = params("root").signed_by(&key, &Issuer::from_params(&listed, &key)).unwrap();
-        for others in ["", &other] {
+        let mut issuer_params = params("listed");
+        (issuer_params.is_ca, issuer_params.key_usages) = (is_ca, usages);
+        let issuer_cert = issuer_params.self_signed(&key).unwrap();
+        let issued_cert = params("root").signed_by(&key, &Issuer::from_params(&issuer_params, &key)).unwrap();
+        for extra_pem in ["", &other_ca] {
             let file = tempfile::NamedTempFile::new().unwrap();
-            std::fs::write(&file, own.pem() + others).unwrap();
-            assert_eq!(verdicts(file.path(), issued.der(), &key), [may_issue; 3], "{case}");
-            let is_leaf = listed.is_ca != authority();
-            assert_eq!(verdicts(file.path(), own.der(), &key), [true, true, is_leaf], "{case}, itself");
+            std::fs::write(&file, issuer_cert.pem() + extra_pem).unwrap();
+            assert_eq!(accepted_by(file.path(), issued_cert.der(), &key), [can_issue; 3], "{case}");
+            let is_leaf = issuer_params.is_ca != authority();
+            assert_eq!(
+                accepted_by(file.path(), issuer_cert.der(), &key),
+                [true, true, is_leaf],
+                "{case}, itself"
+            );
         }
     }
 }

@@ -13,138 +13,152 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
 
-use super::shown::{self, Shown};
-use super::{BadTls, Verifiers, bad, certificates, identity, provider};
+use super::cert_info::{self, CertInfo};
+use super::{TlsError, Verifiers, identity, load_certificates, provider, tls_error};
 
-/// The names that a valid certificate must have, too.
+/// A name constraint that a certificate must satisfy in addition to being valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Names {
+pub enum AllowedNames {
     #[default]
     Any,
-    /// The name of a node, such as `node-1.quorate`.
+    /// The certificate must have a node name, such as `node-1.quorate`.
     Node,
-    /// One of these as the common name of its subject.
-    Common(Vec<String>),
-    /// The name of one of these hosts.
+    /// The subject's common name must be in this list.
+    CommonNames(Vec<String>),
+    /// The certificate must be valid for one of these hosts.
     Hosts(Vec<String>),
 }
 
-impl Names {
+impl AllowedNames {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let by = || identity(Some(std::slice::from_ref(certificate))).expect("one was shown");
-        let (is_allowed, why) = match self {
-            Names::Any => return Ok(()),
-            Names::Node => (!by().nodes.is_empty(), "the certificate names no node, such as node-1.quorate"),
-            Names::Common(names) => (
-                by().common_name().is_some_and(|name| names.contains(&name)),
+        let peer_identity = || identity(Some(std::slice::from_ref(certificate))).expect("one was shown");
+        let (is_allowed, reason) = match self {
+            AllowedNames::Any => return Ok(()),
+            AllowedNames::Node => {
+                (!peer_identity().nodes.is_empty(), "the certificate names no node, such as node-1.quorate")
+            }
+            AllowedNames::CommonNames(names) => (
+                peer_identity().common_name().is_some_and(|name| names.contains(&name)),
                 "the certificate's common name is not allowed",
             ),
-            Names::Hosts(hosts) => (
-                hosts.iter().any(|host| by().is_of(host)),
+            AllowedNames::Hosts(hosts) => (
+                hosts.iter().any(|host| peer_identity().matches_host(host)),
                 "the certificate names none of the hosts that are allowed",
             ),
         };
-        if is_allowed { Ok(()) } else { Err(Error::General(why.into())) }
+        if is_allowed { Ok(()) } else { Err(Error::General(reason.into())) }
     }
 }
 
-/// The content of the files with authorities and revocation lists.
-pub struct Trust {
+/// The loaded CA certificates and revocation lists.
+pub struct TrustStore {
     ca: PathBuf,
     authorities: Vec<CertificateDer<'static>>,
     roots: Arc<Verifiers<RootCertStore>>,
-    /// The lists, with their file.
-    revoked: Option<(PathBuf, Vec<CertificateRevocationListDer<'static>>)>,
-    /// Verify the certificates of both sides of a connection: the same peers may dial and be dialled.
-    dialled: Arc<Verifiers<WebPkiServerVerifier>>,
-    callers: Arc<Verifiers<dyn ClientCertVerifier>>,
+    /// The CRL file and the revocation lists that it contains.
+    revocations: Option<(PathBuf, Vec<CertificateRevocationListDer<'static>>)>,
+    /// The verifiers for outbound and inbound connections. Both use the same CAs, because peers dial each other.
+    server_verifier: Arc<Verifiers<WebPkiServerVerifier>>,
+    client_verifier: Arc<Verifiers<dyn ClientCertVerifier>>,
 }
 
-impl Trust {
-    pub fn load(ca: &Path, crl: Option<&Path>) -> Result<Trust, BadTls> {
-        let authorities = certificates(ca)?;
-        let roots = super::roots(ca, &authorities)?;
-        let revoked = crl.map(|file| lists(file, ca, &roots).map(|lists| (file.to_owned(), lists)));
-        let revoked = revoked.transpose()?;
-        let crls = || revoked.iter().flat_map(|(_, lists)| lists).cloned();
-        let useless = |why: VerifierBuilderError| bad(crl.unwrap_or(ca), why.to_string());
-        // A certificate of an authority without a list is accepted.
-        let dialled = Verifiers::new(ca, &authorities, |roots| {
+impl TrustStore {
+    pub fn load(ca: &Path, crl: Option<&Path>) -> Result<TrustStore, TlsError> {
+        let authorities = load_certificates(ca)?;
+        let roots = super::root_store(ca, &authorities)?;
+        let revocations = crl.map(|file| load_crls(file, ca, &roots).map(|lists| (file.to_owned(), lists)));
+        let revocations = revocations.transpose()?;
+        let crls = || revocations.iter().flat_map(|(_, lists)| lists).cloned();
+        let build_error = |error: VerifierBuilderError| tls_error(crl.unwrap_or(ca), error.to_string());
+        // A certificate whose CA has no revocation list is accepted.
+        let server_verifier = Verifiers::new(ca, &authorities, |roots| {
             let builder = WebPkiServerVerifier::builder_with_provider(roots, provider());
-            builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(useless)
+            builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(build_error)
         })?;
-        let callers = Verifiers::new(ca, &authorities, |roots| {
+        let client_verifier = Verifiers::new(ca, &authorities, |roots| {
             let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
-            builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(useless)
+            builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(build_error)
         })?;
         let roots = Verifiers::new(ca, &authorities, Ok)?;
-        Ok(Trust { ca: ca.to_owned(), dialled, callers, authorities, roots, revoked })
+        Ok(TrustStore {
+            ca: ca.to_owned(),
+            server_verifier,
+            client_verifier,
+            authorities,
+            roots,
+            revocations,
+        })
     }
 
     /// The anchors against which this certificate is verified.
     pub fn roots_for(&self, certificate: &CertificateDer<'_>) -> Result<&RootCertStore, Error> {
-        self.roots.of(certificate)
+        self.roots.verifier_for(certificate)
     }
 
-    /// Verifies clients of a door. `required`: clients without a certificate are refused.
-    pub fn callers(&self, required: bool, names: Names) -> Arc<dyn ClientCertVerifier> {
-        Arc::new(Callers { judge: self.callers.clone(), required, names })
+    /// Returns the verifier for a door's clients. `require_cert` rejects clients without a certificate.
+    pub fn client_verifier(&self, require_cert: bool, names: AllowedNames) -> Arc<dyn ClientCertVerifier> {
+        Arc::new(ClientVerifier { verifier: self.client_verifier.clone(), require_cert, names })
     }
 
-    /// Verifies dialled peers: the certificate must be valid. The peer stage checks which node it belongs to.
-    pub fn dialled(&self, names: Names) -> Dialled {
-        Dialled { judge: Some(self.dialled.clone()), names }
+    /// Returns the verifier for dialled peers. The peer stage checks which node the certificate belongs to.
+    pub fn server_verifier(&self, names: AllowedNames) -> ServerVerifier {
+        ServerVerifier { verifier: Some(self.server_verifier.clone()), names }
     }
 
-    /// Whether a certificate that a peer has shown has been revoked since.
-    pub fn has_revoked(&self, shown: &[CertificateDer<'_>]) -> bool {
-        let Some((own, between)) = shown.split_first().filter(|_| self.revoked.is_some()) else {
+    /// Whether a certificate chain that a peer presented earlier is now revoked.
+    pub fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((end_entity, intermediates)) = chain.split_first().filter(|_| self.revocations.is_some())
+        else {
             return false;
         };
-        let said = [
-            self.callers
-                .of(own)
-                .and_then(|judge| judge.verify_client_cert(own, between, UnixTime::now()))
+        let errors = [
+            self.client_verifier
+                .verifier_for(end_entity)
+                .and_then(|verifier| verifier.verify_client_cert(end_entity, intermediates, UnixTime::now()))
                 .err(),
-            self.dialled.verify_server_cert(own, between, &nobody(), &[], UnixTime::now()).err(),
+            self.server_verifier
+                .verify_server_cert(end_entity, intermediates, &placeholder_name(), &[], UnixTime::now())
+                .err(),
         ];
-        said.contains(&Some(CertificateError::Revoked.into()))
+        errors.contains(&Some(CertificateError::Revoked.into()))
     }
 
-    pub fn shown(&self) -> Vec<Shown> {
+    pub fn describe(&self) -> Vec<CertInfo> {
         let authorities = self.authorities.iter();
-        let authorities = authorities.map(|one| shown::certificate("authority", &self.ca, one));
-        let lists =
-            self.revoked.iter().flat_map(|(file, lists)| lists.iter().map(|list| shown::list(file, list)));
+        let authorities = authorities.map(|cert| cert_info::describe_cert("authority", &self.ca, cert));
+        let lists = self
+            .revocations
+            .iter()
+            .flat_map(|(file, lists)| lists.iter().map(|list| cert_info::describe_crl(file, list)));
         authorities.chain(lists).collect()
     }
 }
 
-/// Reads revocation lists in PEM or DER. Refuses lists of unknown authorities: they would silently revoke nothing.
-fn lists(
+/// Reads revocation lists in PEM or DER. Rejects a list from an unknown CA, because it would silently revoke nothing.
+fn load_crls(
     file: &Path,
     ca: &Path,
     roots: &RootCertStore,
-) -> Result<Vec<CertificateRevocationListDer<'static>>, BadTls> {
+) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     use rustls::pki_types::pem::PemObject;
-    let bytes =
-        std::fs::read(file).map_err(|why| bad(file, format!("no revocation list can be read: {why}")))?;
+    let bytes = std::fs::read(file)
+        .map_err(|error| tls_error(file, format!("no revocation list can be read: {error}")))?;
     let lists = match bytes.first() {
         Some(0x30) => vec![CertificateRevocationListDer::from(bytes)],
         _ => CertificateRevocationListDer::pem_slice_iter(&bytes)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|why| bad(file, format!("no revocation list can be read: {why}")))?,
+            .map_err(|error| tls_error(file, format!("no revocation list can be read: {error}")))?,
     };
     if lists.is_empty() {
-        return Err(bad(file, "it holds no revocation list, neither in PEM form nor in DER"));
+        return Err(tls_error(file, "it holds no revocation list, neither in PEM form nor in DER"));
     }
     for list in &lists {
-        let issuer = shown::issuer(list).ok_or_else(|| {
-            bad(file, "it holds no revocation list of version 2, which openssl makes with `crl_extensions` and a `crlnumber`")
+        let issuer = cert_info::issuer(list).ok_or_else(|| {
+            tls_error(file, "it holds no revocation list of version 2, which openssl makes with `crl_extensions` and a `crlnumber`")
         })?;
         if !roots.roots.iter().any(|root| *root.subject == *issuer) {
-            let (issuer, ca) = (super::name::rfc2253(issuer).unwrap_or_default(), ca.display());
-            return Err(bad(
+            let (issuer, ca) = (super::name::format_rfc2253(issuer).unwrap_or_default(), ca.display());
+            return Err(tls_error(
                 file,
                 format!("a list of {issuer:?}, whose certificate is not in {ca}; add it there"),
             ));
@@ -153,43 +167,48 @@ fn lists(
     Ok(lists)
 }
 
-/// Whether a certificate was refused only because it is an authority's own, as `openssl req -x509` makes them. Go accepts those.
-/// That grants nothing new: the owner of the key could issue any certificate. An expired one fails with another error.
-fn is_authority_itself<V: ?Sized>(verifiers: &Verifiers<V>, own: &CertificateDer<'_>, why: &Error) -> bool {
-    matches!(why, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(own)
+/// Whether a listed certificate was rejected only because it is a CA certificate, as `openssl req -x509` creates by default. Go
+/// accepts such certificates. That is safe, because the key's owner could issue any certificate. An expired certificate fails
+/// with a different error.
+fn is_authority_itself<V: ?Sized>(
+    verifiers: &Verifiers<V>,
+    end_entity: &CertificateDer<'_>,
+    error: &Error,
+) -> bool {
+    matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(end_entity)
 }
 
-/// A placeholder: this name is not checked.
-fn nobody() -> ServerName<'static> {
+/// A dummy server name, for verifications that ignore name mismatches.
+fn placeholder_name() -> ServerName<'static> {
     ServerName::from(std::net::IpAddr::from([0; 4]))
 }
 
 /// Verifies the clients and peers that dial this node.
 #[derive(Debug)]
-struct Callers {
-    judge: Arc<Verifiers<dyn ClientCertVerifier>>,
-    required: bool,
-    names: Names,
+struct ClientVerifier {
+    verifier: Arc<Verifiers<dyn ClientCertVerifier>>,
+    require_cert: bool,
+    names: AllowedNames,
 }
 
-impl ClientCertVerifier for Callers {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.required
+        self.require_cert
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.judge.of_listed.root_hint_subjects()
+        self.verifier.listed_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.judge.of(own)?.verify_client_cert(own, between, now) {
-            Err(why) if !is_authority_itself(&self.judge, own, &why) => Err(why),
-            _ => self.names.check(own).map(|()| ClientCertVerified::assertion()),
+        match self.verifier.verifier_for(end_entity)?.verify_client_cert(end_entity, intermediates, now) {
+            Err(error) if !is_authority_itself(&self.verifier, end_entity, &error) => Err(error),
+            _ => self.names.check(end_entity).map(|()| ClientCertVerified::assertion()),
         }
     }
 
@@ -199,7 +218,7 @@ impl ClientCertVerifier for Callers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.judge.of_listed.verify_tls12_signature(message, cert, dss)
+        self.verifier.listed_verifier.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -208,49 +227,54 @@ impl ClientCertVerifier for Callers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.judge.of_listed.verify_tls13_signature(message, cert, dss)
+        self.verifier.listed_verifier.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.judge.of_listed.supported_verify_schemes()
+        self.verifier.listed_verifier.supported_verify_schemes()
     }
 }
 
 /// Verifies the peers that this node dials.
 #[derive(Debug)]
-pub struct Dialled {
-    /// `None`: every certificate is accepted.
-    judge: Option<Arc<Verifiers<WebPkiServerVerifier>>>,
-    names: Names,
+pub struct ServerVerifier {
+    /// If `None`, every certificate is accepted.
+    verifier: Option<Arc<Verifiers<WebPkiServerVerifier>>>,
+    names: AllowedNames,
 }
 
-impl Dialled {
-    pub fn anybody() -> Dialled {
-        Dialled { judge: None, names: Names::Any }
+impl ServerVerifier {
+    pub fn accept_any() -> ServerVerifier {
+        ServerVerifier { verifier: None, names: AllowedNames::Any }
     }
 }
 
-impl ServerCertVerifier for Dialled {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // The name is checked last, so an error about the name means that all else is valid.
-        let judged =
-            self.judge.as_ref().map(|judge| judge.verify_server_cert(own, between, &nobody(), ocsp, now));
-        match judged.transpose() {
+        // rustls checks the server name last, so a name mismatch means that all other checks have passed.
+        let result = self.verifier.as_ref().map(|verifier| {
+            verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), ocsp, now)
+        });
+        match result.transpose() {
             Ok(_) => {}
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
-            Err(why) if self.judge.as_ref().is_some_and(|judge| is_authority_itself(judge, own, &why)) => {}
-            Err(why) => return Err(why),
+            Err(error)
+                if self
+                    .verifier
+                    .as_ref()
+                    .is_some_and(|verifier| is_authority_itself(verifier, end_entity, &error)) => {}
+            Err(error) => return Err(error),
         }
-        self.names.check(own).map(|()| ServerCertVerified::assertion())
+        self.names.check(end_entity).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

@@ -7,84 +7,88 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::host_of;
-use quorate_mover::snapshot::{Checksum, SNAPSHOT};
+use quorate_mover::snapshot::{ChecksumVerifier, SNAPSHOT};
 use quorate_tls::{self as tls, Socket};
-use quorate_wire::client::{Grpc, Heard};
-use quorate_wire::protobuf::{put_bytes, within};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::protobuf::{bytes_field, put_bytes};
 
-/// The time limit for the next bytes.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for connecting and for each read.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The files of the authority, and of the client's certificate and key.
-pub type Tls<'a> = (&'a Path, Option<(&'a Path, &'a Path)>);
+/// The paths of the CA certificate and of the optional client certificate and key.
+pub type TlsFiles<'a> = (&'a Path, Option<(&'a Path, &'a Path)>);
 
-pub struct Caller {
+pub struct EtcdClient {
     socket: Socket,
-    grpc: Grpc,
+    grpc: GrpcClient,
     endpoint: String,
 }
 
-impl Caller {
+impl EtcdClient {
     /// `endpoint` is `HOST:PORT`. `user` is a name and a password.
     pub fn connect(
         endpoint: &str,
-        tls: Option<Tls<'_>>,
+        tls: Option<TlsFiles<'_>>,
         user: Option<(&str, &str)>,
-    ) -> Result<Caller, String> {
-        let mut tls = tls.map(|(ca, own)| tls::client(ca, own)).transpose().map_err(|e| e.to_string())?;
+    ) -> Result<EtcdClient, String> {
+        let mut tls = tls
+            .map(|(ca, client_cert)| tls::client_config(ca, client_cert))
+            .transpose()
+            .map_err(|e| e.to_string())?;
         tls.iter_mut().for_each(|tls| Arc::make_mut(tls).alpn_protocols = vec![b"h2".to_vec()]);
         let open = || {
-            let at = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
-            let stream = TcpStream::connect_timeout(&at.ok_or(io::ErrorKind::NotFound)?, PATIENCE)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            let address = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
+            let stream = TcpStream::connect_timeout(&address.ok_or(io::ErrorKind::NotFound)?, IO_TIMEOUT)?;
+            stream.set_read_timeout(Some(IO_TIMEOUT))?;
             Socket::new(stream, host_of(endpoint), tls.as_ref())
         };
         let socket = open()
-            .map_err(|why| format!("{endpoint}: {why}; check the address, and whether it needs TLS"))?;
-        let mut caller = Caller { socket, grpc: Grpc::default(), endpoint: endpoint.to_owned() };
-        caller.grpc.authority = endpoint.to_owned();
-        let hello = caller.grpc.connect();
-        caller.send(&hello)?;
+            .map_err(|error| format!("{endpoint}: {error}; check the address, and whether it needs TLS"))?;
+        let mut client = EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
+        client.grpc.authority = endpoint.to_owned();
+        let preface = client.grpc.connect();
+        client.send(&preface)?;
         if let Some((name, password)) = user {
             let (mut request, mut token) = (Vec::new(), Vec::new());
             put_bytes(&mut request, 1, name.as_bytes());
             put_bytes(&mut request, 2, password.as_bytes());
-            caller.call("/etcdserverpb.Auth/Authenticate", &request, |response| {
-                token.extend_from_slice(within(response, 2));
+            client.call("/etcdserverpb.Auth/Authenticate", &request, |response| {
+                token.extend_from_slice(bytes_field(response, 2));
                 Ok(())
             })?;
-            caller.grpc.token = token;
+            client.grpc.token = token;
         }
-        Ok(caller)
+        Ok(client)
     }
 
     fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.socket.write_all(bytes).map_err(|why| format!("{}: {why}", self.endpoint))
+        self.socket.write_all(bytes).map_err(|error| format!("{}: {error}", self.endpoint))
     }
 
-    /// Passes every message of the response to `each`.
+    /// Makes a gRPC call and passes each response message to `on_message`.
     fn call(
         &mut self,
         path: &str,
         request: &[u8],
-        mut each: impl FnMut(&[u8]) -> Result<(), String>,
+        mut on_message: impl FnMut(&[u8]) -> Result<(), String>,
     ) -> Result<(), String> {
-        let (mut out, mut part) = (Vec::new(), vec![0; 256 << 10]);
+        let (mut out, mut buf) = (Vec::new(), vec![0; 256 << 10]);
         self.grpc.call(&mut out, path, request);
         loop {
             self.send(&out)?;
             out.clear();
-            let at = |why: &dyn std::fmt::Display| format!("{}: {why}; try again", self.endpoint);
-            let count = self.socket.read(&mut part).map_err(|why| at(&why))?;
+            let with_context =
+                |error: &dyn std::fmt::Display| format!("{}: {error}; try again", self.endpoint);
+            let count = self.socket.read(&mut buf).map_err(|error| with_context(&error))?;
             if count == 0 {
-                return Err(at(&"it closed the connection"));
+                return Err(with_context(&"it closed the connection"));
             }
-            for heard in self.grpc.hear(&part[..count], &mut out).map_err(|why| at(&why))? {
-                match heard {
-                    Heard::Ready => {}
-                    Heard::Message(_, message) => each(&message)?,
-                    Heard::Ended(_, 0, _) => return Ok(()),
-                    Heard::Ended(_, code, text) => {
+            for event in self.grpc.receive(&buf[..count], &mut out).map_err(|error| with_context(&error))? {
+                match event {
+                    GrpcEvent::Ready => {}
+                    GrpcEvent::Message(_, message) => on_message(&message)?,
+                    GrpcEvent::Ended(_, 0, _) => return Ok(()),
+                    GrpcEvent::Ended(_, code, text) => {
                         return Err(format!("{} refuses: {text} (code {code})", self.endpoint));
                     }
                 }
@@ -94,14 +98,14 @@ impl Caller {
 
     /// Passes a snapshot to `write` as it arrives. Returns its length after checking the checksum at its end.
     pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), String>) -> Result<u64, String> {
-        let (mut sum, mut length) = (Checksum::default(), 0);
+        let (mut checksum, mut length) = (ChecksumVerifier::default(), 0);
         self.call(SNAPSHOT, &[], |response| {
-            let blob = within(response, 3);
-            sum.add(blob);
+            let blob = bytes_field(response, 3);
+            checksum.update(blob);
             length += blob.len() as u64;
             write(blob)
         })?;
-        match sum.is_right() {
+        match checksum.is_valid() {
             true => Ok(length),
             false => {
                 Err(format!("the snapshot from {} does not match its checksum; try again", self.endpoint))

@@ -1,7 +1,7 @@
-//! `quorate format`: makes the data directory of a new node.
+//! `quorate format` creates the data directory of a new node.
 //!
-//! A founding member may vote from the start. A node that joins, or that replaces one whose disk is lost, must not: its
-//! predecessor may have voted already. It has a new incarnation, and is a learner until the members promote it.
+//! A founding member may vote from the start. A joining node must not, because it may replace a node that voted before losing its
+//! disk. It gets a new incarnation and stays a learner until it is promoted.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ pub struct Args {
     /// Join a cluster that exists already, or replace a member that lost its disk.
     #[arg(long)]
     join: bool,
-    /// Succeed without changes if the directory already belongs to a node: for scripts that run before each start.
+    /// Succeed without changes if the directory is already formatted. Useful for scripts that run before each start.
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -30,16 +30,16 @@ pub struct Args {
 
 pub fn run(args: Args) -> Result<(), String> {
     let (mut config, _) =
-        zoo_cfg::checked(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, !args.join)?;
-    if args.once && serve::has_owner(&mut config)? {
-        println!("{} is already formatted for node {}", config.data.display(), config.node);
+        zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, !args.join)?;
+    if args.once && serve::load_owner(&mut config)? {
+        println!("{} is already formatted for node {}", config.data_dir.display(), config.node);
         return Ok(());
     }
     if args.join && config.cluster.is_none() {
-        config.cluster = Some(discovery::cluster_of(&config)?);
+        config.cluster = Some(discovery::discover_cluster_id(&config)?);
     }
     let (cluster, incarnation) = drive::format(&config, args.join).map_err(|e| e.to_string())?;
-    println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());
+    println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
     println!("this is its incarnation {incarnation}");
     if args.join {
         println!(

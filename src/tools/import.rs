@@ -1,11 +1,11 @@
-//! `quorate import`: makes the data directory of a new cluster from another system's data.
+//! `quorate import` creates the data directory of a new cluster from another system's data.
 
 mod consul;
 mod etcd;
 mod zookeeper;
 
 use quorate_base::Block;
-use quorate_state::snapshot::{Slice, View};
+use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
 
 #[derive(clap::Subcommand)]
 pub enum Import {
@@ -25,18 +25,18 @@ pub fn run(import: Import) -> Result<(), String> {
     }
 }
 
-/// Converts a state into the chunks of a snapshot.
-pub struct Chunks(pub View);
+/// An iterator over the chunks that a `SnapshotEncoder` produces.
+pub struct SnapshotChunks(pub SnapshotEncoder);
 
-impl Iterator for Chunks {
+impl Iterator for SnapshotChunks {
     type Item = Block;
 
     fn next(&mut self) -> Option<Block> {
         loop {
             match self.0.advance(usize::MAX) {
-                Slice::More => {}
-                Slice::Chunk(block) => return Some(block),
-                Slice::End => return None,
+                EncodeStep::More => {}
+                EncodeStep::Chunk(block) => return Some(block),
+                EncodeStep::End => return None,
             }
         }
     }

@@ -4,11 +4,13 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_base::ports::{File, Media};
+use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
-use quorate_drive::{Dir, Files};
-use quorate_journal::superblock::{self, BadCopy};
-use quorate_journal::{Examined, Expect, OpenError, Params, Slot, SlotState, Super, examine, snapshot};
+use quorate_drive::{DataDir, FileDisk};
+use quorate_journal::superblock::{self, CopyError};
+use quorate_journal::{
+    ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot,
+};
 use quorate_pipeline::{checkpoints, snapshot_files};
 
 #[derive(clap::Args)]
@@ -21,165 +23,188 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let dir = Dir::open_read_only(&args.dir).map_err(|why| why.to_string())?;
-    let mut media = Files::new(Arc::new(dir));
+    let dir = DataDir::open_read_only(&args.dir).map_err(|error| error.to_string())?;
+    let mut disk = FileDisk::new(Arc::new(dir));
     let mut text = String::new();
-    let sound = describe(&mut media, args.batches, &mut text);
+    let is_intact = describe(&mut disk, args.batches, &mut text);
     print!("{text}");
-    match sound {
+    match is_intact {
         Ok(true) => Ok(()),
         Ok(false) => Err(format!("{}: damage was found, see above", args.dir.display())),
-        Err(why) => Err(format!("{}: {why}", args.dir.display())),
+        Err(error) => Err(format!("{}: {error}", args.dir.display())),
     }
 }
 
-/// If the snapshot file of this index is a root, reads its whole checkpoint. Returns false if that is damaged.
-fn checkpoint_text(media: &mut impl Media, cluster: ClusterId, index: Index, out: &mut String) -> bool {
-    let mut files = [File::Snapshot(index), File::Twin(index)].into_iter();
+/// Verifies the whole checkpoint if the snapshot file at `index` is a checkpoint root. Returns false if the checkpoint is
+/// damaged.
+fn describe_checkpoint(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    index: Index,
+    out: &mut String,
+) -> bool {
+    let mut files = [File::Snapshot(index), File::AltSnapshot(index)].into_iter();
     let Some((base, length, Some(root))) =
-        files.find_map(|file| snapshot_files::sealed(media, cluster, file).ok())
+        files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok())
     else {
         return true;
     };
-    let loaded = checkpoints::load(base, &root, |file, offset, into| media.read(file, offset, into));
+    let loaded = checkpoints::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
     let verdict = loaded.as_ref().map_or_else(String::as_str, |_| "whole");
-    line(
+    write_line(
         out,
-        format_args!("  the root of a checkpoint of {} strips, {length} bytes: {verdict}", root.strips.len()),
+        format_args!(
+            "  the root of a checkpoint of {} strips, {length} bytes: {verdict}",
+            root.extents.len()
+        ),
     );
     loaded.is_ok()
 }
 
-/// Returns whether everything is intact. After an error `out` has all that was found before.
-fn describe(media: &mut impl Media, every: bool, out: &mut String) -> Result<bool, OpenError> {
-    let mut sound = true;
-    media.settle()?;
-    if media.files()?.iter().any(|(file, bytes)| *file == File::Super && *bytes >= superblock::FILE_BYTES) {
-        for (nth, copy) in superblock::read(media).iter().enumerate() {
-            let offset = Super::offset(nth as u16);
-            sound &= copy.is_ok();
-            line(out, format_args!("super copy {nth} at {offset}: {}", copy_text(copy)));
+/// Writes the report to `out` and returns whether everything is intact. On error, `out` holds the findings so far.
+fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut String) -> Result<bool, OpenError> {
+    let mut is_intact = true;
+    disk.wait_for_prior_writes()?;
+    if disk.files()?.iter().any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES)
+    {
+        for (copy_index, copy) in superblock::read(disk).iter().enumerate() {
+            let offset = Superblock::offset(copy_index as u16);
+            is_intact &= copy.is_ok();
+            write_line(out, format_args!("super copy {copy_index} at {offset}: {}", describe_copy(copy)));
         }
     }
-    let found = examine(media, &Params::default(), Expect::default())?;
-    superblock_text(&found.sup, out);
-    sound &= segments_text(&found, every, out);
-    for &index in &found.snapshots {
-        match snapshot::check(media, found.sup.cluster, index, |_| {}) {
-            Ok(checked) => {
-                let bytes = checked.trailer.length;
-                line(out, format_args!("{}: {bytes} bytes, whole", File::Snapshot(index)));
-                sound &= checkpoint_text(media, found.sup.cluster, index, out);
+    let recovery = examine(disk, &Params::default(), ExpectedOwner::default())?;
+    describe_superblock(&recovery.superblock, out);
+    is_intact &= describe_segments(&recovery, all_batches, out);
+    for &index in &recovery.snapshots {
+        match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
+            Ok(verified) => {
+                let bytes = verified.trailer.length;
+                write_line(out, format_args!("{}: {bytes} bytes, whole", File::Snapshot(index)));
+                is_intact &= describe_checkpoint(disk, recovery.superblock.cluster, index, out);
             }
-            Err(why) => {
-                sound = false;
-                line(out, format_args!("{why}"));
+            Err(reason) => {
+                is_intact = false;
+                write_line(out, format_args!("{reason}"));
             }
         }
     }
-    let report = &found.report;
-    if let Some(cut) = report.cut {
-        let why = if cut.unproven { "unproven: the only voter" } else { "torn by power loss" };
-        line(out, format_args!("opening would truncate the log after batch {} ({why})", cut.after));
+    let report = &recovery.report;
+    if let Some(truncation) = report.truncation {
+        let reason =
+            if truncation.had_intact_frame { "unproven: the only voter" } else { "torn by power loss" };
+        write_line(
+            out,
+            format_args!("opening would truncate the log after batch {} ({reason})", truncation.after),
+        );
     }
-    sound &= report.unknown.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
-    line(
+    is_intact &= report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
+    write_line(
         out,
         format_args!(
             "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; durable watermark {}",
-            report.present,
-            report.unknown.len(),
+            report.present_slots,
+            report.unknown_slots.len(),
             report.bad_frames,
-            report.frames_healed,
+            report.frames_repaired,
             report.unreadable_pages,
             report.watermark,
         ),
     );
-    Ok(sound)
+    Ok(is_intact)
 }
 
-fn copy_text(copy: &Result<Super, BadCopy>) -> String {
+fn describe_copy(copy: &Result<Superblock, CopyError>) -> String {
     match copy {
-        Ok(sup) => format!("generation {}, era {} after batch {}", sup.generation, sup.era, sup.after),
-        Err(BadCopy::Blank) => "never written".into(),
-        Err(BadCopy::Strange) => "not a superblock".into(),
-        Err(BadCopy::Damaged) => "damaged".into(),
-        Err(BadCopy::Version(found, wrote)) => {
-            format!("of format {found}, which this build does not know; {wrote} wrote it")
+        Ok(superblock) => format!(
+            "generation {}, era {} after batch {}",
+            superblock.generation, superblock.era, superblock.era_start
+        ),
+        Err(CopyError::Blank) => "never written".into(),
+        Err(CopyError::BadMagic) => "not a superblock".into(),
+        Err(CopyError::Damaged) => "damaged".into(),
+        Err(CopyError::UnsupportedVersion(version, writer)) => {
+            format!("of format {version}, which this build does not know; {writer} wrote it")
         }
     }
 }
 
-fn superblock_text(sup: &Super, out: &mut String) {
-    let marks = &sup.marks;
-    line(
+fn describe_superblock(superblock: &Superblock, out: &mut String) {
+    let hard_state = &superblock.hard_state;
+    write_line(
         out,
         format_args!(
             "cluster {}, node {}, incarnation {}, boot {}",
-            sup.cluster, sup.node, marks.incarnation, marks.boot
+            superblock.cluster, superblock.node, hard_state.incarnation, hard_state.boot
         ),
     );
-    let vote = marks.vote.map_or("nobody".into(), |node| format!("node {node}"));
-    line(
+    let vote = hard_state.vote.map_or("nobody".into(), |node| format!("node {node}"));
+    write_line(
         out,
         format_args!(
             "promised epoch {}, vote for {vote}, history epoch {}, commit {}, snapshot base {}",
-            marks.promised, marks.history, marks.commit, marks.base.index
+            hard_state.promised, hard_state.last_epoch, hard_state.commit, hard_state.base.index
         ),
     );
-    let members = marks.config.members().iter();
+    let members = hard_state.config.members().iter();
     let members: Vec<String> = members
-        .map(|m| format!("{} ({}) {:?} {}", m.id, m.incarnation, m.role, m.address).trim_end().to_owned())
+        .map(|member| {
+            format!("{} ({}) {:?} {}", member.id, member.incarnation, member.role, member.address)
+                .trim_end()
+                .to_owned()
+        })
         .collect();
-    line(out, format_args!("members as of batch {}: {}", marks.config_at, members.join(", ")));
+    write_line(out, format_args!("members as of batch {}: {}", hard_state.config_index, members.join(", ")));
 }
 
 /// Describes the log, file by file. Returns whether every batch is intact.
-fn segments_text(found: &Examined, every: bool, out: &mut String) -> bool {
-    let log = &found.log;
-    for seen in &found.files {
-        let of_file = |slot: &&Slot| log.place(slot.index).is_some_and(|place| place.file == seen.file);
-        let mut slots = log.slots().filter(of_file).map(|slot| slot.index);
-        let name = File::Segment(seen.file);
-        let use_ = format!("use {}, {} frames, {} damaged", seen.sequence, seen.frames, seen.bad_frames);
+fn describe_segments(recovery: &RecoveryPlan, all_batches: bool, out: &mut String) -> bool {
+    let log = &recovery.log;
+    for scan in &recovery.files {
+        let is_in_file =
+            |slot: &&Slot| log.location(slot.index).is_some_and(|location| location.file == scan.file);
+        let mut slots = log.slots().filter(is_in_file).map(|slot| slot.index);
+        let name = File::Segment(scan.file);
+        let usage = format!("use {}, {} frames, {} damaged", scan.sequence, scan.frames, scan.bad_frames);
         match (slots.next(), slots.last()) {
-            (None, _) => line(out, format_args!("{name}: spare; {use_}")),
+            (None, _) => write_line(out, format_args!("{name}: spare; {usage}")),
             (Some(first), last) => {
                 let last = last.unwrap_or(first);
-                line(out, format_args!("{name}: batches {first} to {last}; {use_}"));
+                write_line(out, format_args!("{name}: batches {first} to {last}; {usage}"));
             }
         }
     }
-    let mut sound = true;
+    let mut is_intact = true;
     for slot in log.slots() {
-        let bad = !slot.is_present();
-        sound &= !bad;
-        if bad || every {
-            line(out, format_args!("{}", slot_text(found, slot)));
+        let is_damaged = !slot.is_present();
+        is_intact &= !is_damaged;
+        if is_damaged || all_batches {
+            write_line(out, format_args!("{}", describe_slot(recovery, slot)));
         }
     }
-    sound
+    is_intact
 }
 
-fn slot_text(found: &Examined, slot: &Slot) -> String {
-    let Slot { index, head, state } = slot;
-    let at = found.log.place(*index).map_or("place unknown".into(), |place| {
-        format!("{} at offset {}", File::Segment(place.file), place.body_offset())
+fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
+    let Slot { index, header, state } = slot;
+    let position = recovery.log.location(*index).map_or("place unknown".into(), |location| {
+        format!("{} at offset {}", File::Segment(location.file), location.body_offset())
     });
-    let what = head.map_or("head unknown".into(), |head| {
-        let (epoch, count, bytes) = (head.epoch, head.count, head.length);
-        format!("epoch {epoch}, {count} commands, {bytes} bytes, chain {:?}", head.chain)
+    let summary = header.map_or("head unknown".into(), |header| {
+        let (epoch, count, bytes) = (header.epoch, header.count, header.length);
+        format!("epoch {epoch}, {count} commands, {bytes} bytes, chain {:?}", header.chain)
     });
     let state = match state {
         SlotState::Present => "whole",
         SlotState::Unknown { torn: true } => "UNKNOWN, perhaps torn by power loss",
         SlotState::Unknown { torn: false } => "UNKNOWN, was durable once",
     };
-    let covered = if *index <= found.sup.marks.base.index { ", below the snapshot" } else { "" };
-    format!("batch {index}: {state}{covered}; {what}; {at}")
+    let covered =
+        if *index <= recovery.superblock.hard_state.base.index { ", below the snapshot" } else { "" };
+    format!("batch {index}: {state}{covered}; {summary}; {position}")
 }
 
-fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
+fn write_line(out: &mut String, text: std::fmt::Arguments<'_>) {
     writeln!(out, "{text}").expect("a string takes all");
 }
 
@@ -187,22 +212,22 @@ fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
 mod tests {
     use quorate_base::Index;
     use quorate_journal::test_disk::TestDisk;
-    use quorate_pipeline::store::rig::{Rig, new_disk};
+    use quorate_pipeline::store::harness::{Harness, new_disk};
 
     use super::*;
 
-    fn sample() -> TestDisk {
+    fn sample_disk() -> TestDisk {
         let params = Params::tiny();
-        let mut rig = Rig::new(new_disk(3, &params), &params);
-        (0..6).for_each(|_| drop(rig.append(1, 500)));
-        rig.settle();
-        rig.disk.read_only = true;
-        rig.disk
+        let mut harness = Harness::new(new_disk(3, &params), &params);
+        (0..6).for_each(|_| drop(harness.append(1, 500)));
+        harness.settle();
+        harness.disk.read_only = true;
+        harness.disk
     }
 
     #[test]
-    fn a_sound_log_is_described() {
-        let (mut disk, mut text) = (sample(), String::new());
+    fn an_intact_log_is_described() {
+        let (mut disk, mut text) = (sample_disk(), String::new());
         assert_eq!(describe(&mut disk, true, &mut text), Ok(true));
         for part in
             ["generation 5", "segment-00000: batches 1 to 4", "batch 6: whole", "6 batches intact, 0 unknown"]
@@ -212,13 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_named_and_nothing_is_written() {
-        let mut disk = sample();
-        let found = examine(&mut disk, &Params::tiny(), Expect::default()).unwrap();
-        let place = found.log.place(Index(3)).unwrap();
-        let bytes = disk.files.get_mut(&File::Segment(place.file)).unwrap();
-        bytes[place.body_offset() as usize + 300] ^= 1;
-        disk.files.get_mut(&File::Super).unwrap()[50] ^= 1;
+    fn damage_is_reported_and_nothing_is_written() {
+        let mut disk = sample_disk();
+        let recovery = examine(&mut disk, &Params::tiny(), ExpectedOwner::default()).unwrap();
+        let location = recovery.log.location(Index(3)).unwrap();
+        let bytes = disk.files.get_mut(&File::Segment(location.file)).unwrap();
+        bytes[location.body_offset() as usize + 300] ^= 1;
+        disk.files.get_mut(&File::Superblock).unwrap()[50] ^= 1;
         let (before, mut text) = (disk.files.clone(), String::new());
         assert_eq!(describe(&mut disk, false, &mut text), Ok(false));
         assert!(text.contains("super copy 0 at 0: damaged"), "{text}");

@@ -1,10 +1,10 @@
-//! `quorate member`: shows and changes the members of the cluster. The leader makes the changes; these commands only ask it.
+//! `quorate member` lists and changes the cluster's members. Changes are sent to the leader.
 
 use std::net::SocketAddr;
 
 use serde_json::Value;
 
-use crate::tools::nodes::{NodeStatus, Nodes};
+use crate::tools::nodes::{AdminTargets, NodeStatus};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -17,90 +17,91 @@ enum Action {
     /// Print the members, as the leader knows them.
     List {
         #[command(flatten)]
-        nodes: Nodes,
+        nodes: AdminTargets,
     },
-    /// Add a node as a learner: it receives all data and has no vote. `quorate format --join` makes its data directory.
+    /// Add a node as a learner, which receives all data but does not vote. `quorate format --join` creates its data directory.
     Add {
-        /// Its id, 1 to 255, which no other member has.
+        /// The new node's id, from 1 to 255. It must not be in use.
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
-        /// Its peer address.
+        /// The new node's peer address.
         address: SocketAddr,
         #[command(flatten)]
-        nodes: Nodes,
+        nodes: AdminTargets,
     },
     /// Promote a learner to a voter. The learner must have caught up.
     Promote {
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
         #[command(flatten)]
-        nodes: Nodes,
+        nodes: AdminTargets,
     },
     /// Remove a member from the cluster. You can stop its process before or after the removal.
     Remove {
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
         id: u8,
         #[command(flatten)]
-        nodes: Nodes,
+        nodes: AdminTargets,
     },
 }
 
 pub fn run(args: &Args) -> Result<(), String> {
     match &args.action {
-        Action::List { nodes } => list(&nodes.leader()?),
+        Action::List { nodes } => print_members(&nodes.leader()?),
         Action::Add { id, address, nodes } => {
-            if let Some(member) = member(&nodes.leader()?, *id) {
+            if let Some(member) = find_member(&nodes.leader()?, *id) {
                 return Err(format!(
                     "node {id} is a member already, at {}; `quorate member promote` makes a learner a voter",
                     member["address"].as_str().unwrap_or_default()
                 ));
             }
-            change(nodes, "POST", &format!("/member/{id}?role=learner&address={address}"))
+            change_members(nodes, "POST", &format!("/member/{id}?role=learner&address={address}"))
         }
         Action::Promote { id, nodes } => {
-            let member = member(&nodes.leader()?, *id).ok_or_else(|| stranger(*id))?;
+            let member = find_member(&nodes.leader()?, *id).ok_or_else(|| not_a_member(*id))?;
             if member["role"] == "voter" {
                 return Err(format!("node {id} is a voter already"));
             }
-            change(nodes, "POST", &format!("/member/{id}?role=voter"))
+            change_members(nodes, "POST", &format!("/member/{id}?role=voter"))
         }
         Action::Remove { id, nodes } => {
-            member(&nodes.leader()?, *id).ok_or_else(|| stranger(*id))?;
-            change(nodes, "DELETE", &format!("/member/{id}"))
+            find_member(&nodes.leader()?, *id).ok_or_else(|| not_a_member(*id))?;
+            change_members(nodes, "DELETE", &format!("/member/{id}"))
         }
     }
 }
 
-fn stranger(id: u8) -> String {
+fn not_a_member(id: u8) -> String {
     format!("node {id} is not a member; `quorate member list` shows the members")
 }
 
-fn member(leader: &NodeStatus, id: u8) -> Option<Value> {
+fn find_member(leader: &NodeStatus, id: u8) -> Option<Value> {
     let members = leader.status.as_ref().ok()?["members"].as_array()?;
     members.iter().find(|member| member["id"] == id).cloned()
 }
 
-/// Orders a change, waits until a majority has it, and prints the resulting members.
-fn change(nodes: &Nodes, method: &str, target: &str) -> Result<(), String> {
-    let (leader, _) = nodes.order(method, target)?;
-    // The change is in the leader's log now, at or before its end.
-    let last = crate::tools::nodes::status(&leader.door)?["last"].as_u64().unwrap_or(0);
-    let committed = |said: &NodeStatus| said.number("commit").is_some_and(|commit| commit >= last);
-    let said = nodes.await_said("the change", |said| said.iter().any(committed))?;
-    said.iter().find(|said| committed(said)).map_or(Ok(()), list)
+/// Sends a membership change to the leader, waits until it is committed, and prints the resulting members.
+fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<(), String> {
+    let (leader, _) = nodes.send_to_leader(method, target)?;
+    // The leader has appended the change, so the change is committed once the leader's current last index is.
+    let last_index = crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
+    let is_committed =
+        |reported: &NodeStatus| reported.number("commit").is_some_and(|commit| commit >= last_index);
+    let reported = nodes.wait_until("the change", |reported| reported.iter().any(is_committed))?;
+    reported.iter().find(|reported| is_committed(reported)).map_or(Ok(()), print_members)
 }
 
-fn list(said: &NodeStatus) -> Result<(), String> {
-    let status = said.status.as_ref().map_err(String::clone)?;
+fn print_members(node: &NodeStatus) -> Result<(), String> {
+    let status = node.status.as_ref().map_err(String::clone)?;
     println!("{:>4}  {:<8}  address", "node", "role");
     for member in status["members"].as_array().into_iter().flatten() {
-        let leads = if member["id"] == status["leader"] { "  leads" } else { "" };
+        let leader_suffix = if member["id"] == status["leader"] { "  leads" } else { "" };
         let text = |key: &str| member[key].as_str().unwrap_or_default().to_owned();
         let address = match text("address") {
             empty if empty.is_empty() => "none: a cluster of one".to_owned(),
             address => address,
         };
-        println!("{:>4}  {:<8}  {address}{leads}", member["id"], text("role"));
+        println!("{:>4}  {:<8}  {address}{leader_suffix}", member["id"], text("role"));
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The commands of the binary: one file each, with its arguments and output. Errors are one line that says what failed, where,
-//! and what to do next.
+//! The subcommands of the binary, one module each. An error message is a single line that states what failed, where, and how to
+//! fix it.
 
 mod consul;
 mod dev;
@@ -13,9 +13,9 @@ mod http;
 mod import;
 mod inspect;
 mod keys;
+mod live_move;
 mod manual;
 mod member;
-mod moving;
 mod nodes;
 mod private_file;
 mod serve;
@@ -34,7 +34,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "quorate", version, about = "A replicated coordination server for Linux", after_help = keys::STATUS)]
+#[command(name = "quorate", version, about = "A replicated coordination server for Linux", after_help = keys::EXIT_STATUS_HELP)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -44,27 +44,27 @@ pub struct Cli {
 enum Command {
     /// Run one node.
     Serve(serve::Args),
-    /// Run one node in etcd's place, with etcd's own flags, variables and configuration file. A binary with the name `etcd` does
-    /// the same.
+    /// Run one node as a drop-in replacement for etcd, with etcd's flags, environment variables and configuration file. A binary
+    /// named `etcd` runs this command.
     #[command(disable_help_flag = true)]
     Etcd {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// `quorate consul agent`: run a server or a client agent in Consul's place, with Consul's own flags and agent files. A binary with the name
-    /// `consul` does the same.
+    /// `quorate consul agent`: run a server or a client agent as a drop-in replacement for Consul, with Consul's flags and
+    /// configuration files. A binary named `consul` runs this command.
     #[command(disable_help_flag = true)]
     Consul {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// Make the data directory of a new node.
+    /// Create the data directory of a new node.
     Format(format::Args),
-    /// Import data of another system.
+    /// Import data from another system.
     #[command(subcommand)]
     Import(import::Import),
-    /// Move a live etcd cluster to this one without a stop, and back.
-    Move(moving::Args),
+    /// Move a live etcd cluster to this cluster without downtime, or move it back.
+    Move(live_move::Args),
     /// Export data for another system.
     #[command(subcommand)]
     Export(export::Export),
@@ -92,7 +92,7 @@ enum Command {
     /// Print a shell completion script.
     #[command(after_help = manual::COMPLETIONS)]
     Completions(manual::Completions),
-    /// Write the manual's pages, one for each command.
+    /// Generate a man page for each command.
     Man(manual::Man),
 }
 
@@ -103,25 +103,25 @@ enum Log {
 }
 
 impl Cli {
-    /// Parses the command line. A binary with the name `etcd` runs `quorate etcd`, and the same applies to `consul`.
-    pub fn of(args: impl Iterator<Item = OsString>) -> Cli {
+    /// Parses the command line. A binary named `etcd` or `consul` runs the subcommand of that name.
+    pub fn from_args(args: impl Iterator<Item = OsString>) -> Cli {
         let mut args: Vec<OsString> = args.collect();
-        let own = args.first().and_then(|own| Path::new(own).file_name());
-        let place = ["etcd", "consul"].into_iter().find(|name| own == Some(OsStr::new(name)));
-        if let Some(name) = place {
+        let program = args.first().and_then(|program| Path::new(program).file_name());
+        let alias = ["etcd", "consul"].into_iter().find(|name| program == Some(OsStr::new(name)));
+        if let Some(name) = alias {
             args.insert(1, name.into());
         }
         Cli::parse_from(args)
     }
 }
 
-/// Lets commands that print end silently when the reader of their output has gone, as `head` does after some lines. Servers, and
-/// commands that write to programs of their own, need the error instead.
-fn end_with_the_reader(command: &Command) {
+/// Restores the default SIGPIPE action for commands that only print, so that they exit silently when piped into a program such as
+/// `head`. Servers and commands that write to child processes need `EPIPE` instead.
+fn restore_sigpipe(command: &Command) {
     use Command::{Completions, Keys, Log, Member, Status, Top, Trace};
-    let prints =
+    let is_print_only =
         matches!(command, Completions(_) | Keys(_) | Log(_) | Member(_) | Status(_) | Top(_) | Trace(_));
-    if prints {
+    if is_print_only {
         // SAFETY: no other thread runs yet, and the default action needs no handler.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
     }
@@ -129,19 +129,19 @@ fn end_with_the_reader(command: &Command) {
 
 /// Runs a command. Returns the exit status, and for a failure also the message.
 pub fn run(cli: Cli) -> Result<ExitCode, (ExitCode, String)> {
-    end_with_the_reader(&cli.command);
-    let done = match cli.command {
+    restore_sigpipe(&cli.command);
+    let result = match cli.command {
         Command::Keys(command) => {
-            return keys::run(command).map_err(|keys::Failure(status, why)| (status, why));
+            return keys::run(command).map_err(|keys::Failure(status, message)| (status, message));
         }
-        Command::Status(args) => return status::run(args).map_err(failed),
-        Command::Doctor(args) => return doctor::run(*args).map_err(failed),
+        Command::Status(args) => return status::run(args).map_err(failure),
+        Command::Doctor(args) => return doctor::run(*args).map_err(failure),
         Command::Serve(args) => serve::run(args),
         Command::Etcd { flags } => etcd::run(&flags),
         Command::Consul { flags } => consul::run(&flags),
         Command::Format(args) => format::run(args),
         Command::Import(import) => import::run(import),
-        Command::Move(args) => moving::run(args),
+        Command::Move(args) => live_move::run(args),
         Command::Export(export) => export::run(export),
         Command::Dev(args) => dev::run(args),
         Command::Trace(args) => trace::run(&args),
@@ -153,11 +153,11 @@ pub fn run(cli: Cli) -> Result<ExitCode, (ExitCode, String)> {
         Command::Completions(args) => args.run(),
         Command::Man(args) => args.run(),
     };
-    done.map(|()| ExitCode::SUCCESS).map_err(failed)
+    result.map(|()| ExitCode::SUCCESS).map_err(failure)
 }
 
-fn failed(why: String) -> (ExitCode, String) {
-    (ExitCode::FAILURE, why)
+fn failure(message: String) -> (ExitCode, String) {
+    (ExitCode::FAILURE, message)
 }
 
 #[cfg(test)]

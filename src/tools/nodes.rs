@@ -1,4 +1,4 @@
-//! Finds the admin doors of the cluster's nodes, and the leader among them.
+//! Locates the admin ports of the cluster's nodes, and finds the leader.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -8,35 +8,34 @@ use quorate_base::host_of;
 use quorate_tls as tls;
 use serde_json::Value;
 
-use crate::tools::http::{self, Door};
+use crate::tools::http::{self, AdminEndpoint};
 
 #[derive(Clone, clap::Args)]
-pub struct Nodes {
-    /// Admin doors of the cluster's nodes [default: 127.0.0.1:7470]
+pub struct AdminTargets {
+    /// Admin addresses of the cluster's nodes [default: 127.0.0.1:7470]
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS:PORT")]
     admin: Vec<String>,
-    /// The cluster.json of a `quorate dev`, which lists all its admin doors.
+    /// The cluster.json of a `quorate dev`, from which the admin addresses are read.
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     cluster: Option<PathBuf>,
-    /// PEM file of the authorities of the admin doors' certificates, if the doors use TLS.
+    /// PEM file with the CA certificates that verify the admin ports, if they use TLS.
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// PEM files of the client certificate for these doors, and of its key.
+    /// PEM file with the client certificate; --tls-key gives its key.
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     tls_cert: Option<PathBuf>,
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
 }
 
-/// The time limit for a node to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for a cluster to elect a leader, or to carry out an accepted change.
-pub const SETTLES: Duration = Duration::from_secs(15);
+/// How long to wait for an election, or for an accepted change to take effect.
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The status of a node, or why there is none.
+/// The result of a status request to one node.
 pub struct NodeStatus {
-    pub door: Door,
+    pub endpoint: AdminEndpoint,
     pub status: Result<Value, String>,
 }
 
@@ -45,141 +44,150 @@ impl NodeStatus {
         self.status.as_ref().ok()?[key].as_u64()
     }
 
-    /// The epoch in which this node leads, if it says that it does.
-    fn leads(&self) -> Option<u64> {
+    /// Returns the node's epoch if the node reports itself as the leader.
+    fn leader_epoch(&self) -> Option<u64> {
         let node = self.number("node")?;
         (self.number("leader") == Some(node)).then(|| self.number("epoch")).flatten()
     }
 }
 
-/// The addresses of the doors with this name, from a `quorate dev`'s cluster.json.
-pub fn named_in(file: &Path, door: &str) -> Result<Vec<String>, String> {
-    let at = |why: String| format!("{}: {why}; check --cluster", file.display());
-    let text = std::fs::read_to_string(file).map_err(|e| at(e.to_string()))?;
-    let value: Value = serde_json::from_str(&text).map_err(|e| at(e.to_string()))?;
+/// Reads each node's address for `door` from the cluster.json of a `quorate dev`.
+pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>, String> {
+    let with_path = |error: String| format!("{}: {error}; check --cluster", file.display());
+    let text = std::fs::read_to_string(file).map_err(|e| with_path(e.to_string()))?;
+    let value: Value = serde_json::from_str(&text).map_err(|e| with_path(e.to_string()))?;
     let nodes = value["nodes"].as_array().cloned().unwrap_or_default();
-    let doors: Vec<_> = nodes.iter().filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
-    if doors.is_empty() { Err(at(format!("it names no {door} door"))) } else { Ok(doors) }
+    let addresses: Vec<_> = nodes.iter().filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
+    if addresses.is_empty() { Err(with_path(format!("it names no {door} door"))) } else { Ok(addresses) }
 }
 
-impl Nodes {
-    fn named(&self) -> Result<Vec<String>, String> {
+impl AdminTargets {
+    fn addresses(&self) -> Result<Vec<String>, String> {
         match &self.cluster {
             None if self.admin.is_empty() => Ok(vec!["127.0.0.1:7470".to_owned()]),
             None => Ok(self.admin.clone()),
-            Some(file) => named_in(file, "admin"),
+            Some(file) => read_cluster_file(file, "admin"),
         }
     }
 
-    pub fn doors(&self) -> Result<Vec<Door>, String> {
-        let named = self.named()?;
+    pub fn endpoints(&self) -> Result<Vec<AdminEndpoint>, String> {
+        let addresses = self.addresses()?;
         let tls = match &self.tls_ca {
             None => None,
             Some(ca) => {
-                let own = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
-                Some(tls::client(ca, own).map_err(|e| e.to_string())?)
+                let client_cert = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
+                Some(tls::client_config(ca, client_cert).map_err(|e| e.to_string())?)
             }
         };
         let resolve = |name: &String| {
-            let found = name.to_socket_addrs().ok().and_then(|mut all| all.next());
+            let resolved = name.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
             let host = host_of(name).to_owned();
-            found
-                .map(|at| Door { at, host, tls: tls.clone() })
+            resolved
+                .map(|address| AdminEndpoint { address, host, tls: tls.clone() })
                 .ok_or_else(|| format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470"))
         };
-        named.iter().map(resolve).collect()
+        addresses.iter().map(resolve).collect()
     }
 
-    /// Asks all nodes at once, so that one that hangs does not delay the others.
-    pub fn ask_all(&self) -> Result<Vec<NodeStatus>, String> {
-        let ask = |door: Door| std::thread::spawn(move || NodeStatus { status: status(&door), door });
-        let asked: Vec<_> = self.doors()?.into_iter().map(ask).collect();
-        asked
+    /// Fetches the status of all nodes in parallel, so that a hung node does not delay the others.
+    pub fn fetch_statuses(&self) -> Result<Vec<NodeStatus>, String> {
+        let spawn_request = |endpoint: AdminEndpoint| {
+            std::thread::spawn(move || NodeStatus { status: fetch_status(&endpoint), endpoint })
+        };
+        let threads: Vec<_> = self.endpoints()?.into_iter().map(spawn_request).collect();
+        threads
             .into_iter()
             .map(|thread| thread.join().map_err(|_| "a request thread panicked".into()))
             .collect()
     }
 
-    /// The status of all members, from the first node that answers. That node is asked first from now on. If it dies, the others
-    /// are asked, including those whose doors it has reported.
+    /// Fetches the status of all members from the first node that responds. Moves that node to the front of the address list, and
+    /// adds the admin addresses that it reports as fallbacks for later calls.
     pub fn overview(&mut self) -> Result<Value, String> {
-        let (mut names, mut failures) = (self.named()?, Vec::new());
-        for (nth, door) in self.doors()?.iter().enumerate() {
-            match page(door, "/cluster", "members") {
+        let (mut names, mut failures) = (self.addresses()?, Vec::new());
+        for (index, endpoint) in self.endpoints()?.iter().enumerate() {
+            match fetch_json(endpoint, "/cluster", "members") {
                 Ok(cluster) => {
-                    names[..=nth].rotate_right(1);
-                    let told = cluster["members"].as_array().into_iter().flatten();
-                    for (_, other) in told.filter_map(|one| one["admin"].as_str()?.split_once("://")) {
-                        let at = other.to_socket_addrs().ok().and_then(|mut all| all.next());
+                    names[..=index].rotate_right(1);
+                    let members = cluster["members"].as_array().into_iter().flatten();
+                    for (_, other) in members.filter_map(|member| member["admin"].as_str()?.split_once("://"))
+                    {
+                        let address =
+                            other.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
                         // Another host's loopback address cannot be reached from here.
-                        let is_near = |at: SocketAddr| door.at.ip().is_loopback() || !at.ip().is_loopback();
-                        if at.is_some_and(is_near) && !names.iter().any(|name| name == other) {
+                        let is_reachable = |address: SocketAddr| {
+                            endpoint.address.ip().is_loopback() || !address.ip().is_loopback()
+                        };
+                        if address.is_some_and(is_reachable) && !names.iter().any(|name| name == other) {
                             names.push(other.to_owned());
                         }
                     }
                     (self.admin, self.cluster) = (names, None);
                     return Ok(cluster);
                 }
-                Err(why) => failures.push(why),
+                Err(error) => failures.push(error),
             }
         }
         Err(failures.join("\n"))
     }
 
-    /// Waits until there is a leader, and returns its door and status. If several nodes claim to lead, it is the one with the
-    /// highest epoch.
+    /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership, picks the one with the highest
+    /// epoch.
     pub fn leader(&self) -> Result<NodeStatus, String> {
-        self.await_one(|said| {
-            said.into_iter().filter(|said| said.leads().is_some()).max_by_key(NodeStatus::leads)
+        self.wait_for_node(|status| {
+            status
+                .into_iter()
+                .filter(|status| status.leader_epoch().is_some())
+                .max_by_key(NodeStatus::leader_epoch)
         })
     }
 
     /// Waits until some node knows a leader, and returns that node.
-    pub fn led(&self) -> Result<NodeStatus, String> {
-        self.await_one(|said| said.into_iter().find(|said| said.number("leader").is_some()))
+    pub fn node_with_leader(&self) -> Result<NodeStatus, String> {
+        self.wait_for_node(|status| status.into_iter().find(|status| status.number("leader").is_some()))
     }
 
-    fn await_one(
+    fn wait_for_node(
         &self,
         choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>,
     ) -> Result<NodeStatus, String> {
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
-            let said = self.ask_all()?;
-            let why = whereabouts(&said);
-            if let Some(chosen) = choose(said) {
+            let statuses = self.fetch_statuses()?;
+            let reason = explain_no_leader(&statuses);
+            if let Some(chosen) = choose(statuses) {
                 return Ok(chosen);
             }
-            // Waiting is useless if no node answers, or if the leader's door is not known.
-            if begin.elapsed() > SETTLES || !why.may_change {
-                return Err(why.text);
+            // Waiting does not help if no node responds or the leader's admin address is unknown.
+            if start.elapsed() > SETTLE_TIMEOUT || !reason.is_transient {
+                return Err(reason.text);
             }
             std::thread::sleep(Duration::from_millis(200));
         }
     }
 
-    /// Sends an order to the leader, and returns its answer.
-    pub fn order(&self, method: &str, target: &str) -> Result<(NodeStatus, Value), String> {
+    /// Sends an admin command to the leader. Returns the leader's status and its response.
+    pub fn send_to_leader(&self, method: &str, target: &str) -> Result<(NodeStatus, Value), String> {
         let leader = self.leader()?;
-        let answer = order(&leader.door, method, target)?;
-        Ok((leader, answer))
+        let response = send_command(&leader.endpoint, method, target)?;
+        Ok((leader, response))
     }
 
-    /// Asks the nodes until `done` accepts their answers.
-    pub fn await_said(
+    /// Polls the status of all nodes until `is_done` returns true.
+    pub fn wait_until(
         &self,
-        what: &str,
-        done: impl Fn(&[NodeStatus]) -> bool,
+        action: &str,
+        is_done: impl Fn(&[NodeStatus]) -> bool,
     ) -> Result<Vec<NodeStatus>, String> {
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
-            let said = self.ask_all()?;
-            if done(&said) {
-                return Ok(said);
+            let statuses = self.fetch_statuses()?;
+            if is_done(&statuses) {
+                return Ok(statuses);
             }
-            if begin.elapsed() > SETTLES {
+            if start.elapsed() > SETTLE_TIMEOUT {
                 return Err(format!(
-                    "{what} was accepted, but has not taken effect after {SETTLES:?}; see `quorate status`"
+                    "{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see `quorate status`"
                 ));
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -187,73 +195,76 @@ impl Nodes {
     }
 }
 
-/// Sends an order to a node, and returns its answer.
-pub fn order(door: &Door, method: &str, target: &str) -> Result<Value, String> {
-    let asked = http::ask(door, method, target, PATIENCE);
-    let (code, body) = asked.map_err(|e| unreached(door.at, &e))?;
+/// Sends an admin command to a node and returns the response.
+pub fn send_command(endpoint: &AdminEndpoint, method: &str, target: &str) -> Result<Value, String> {
+    let result = http::request(endpoint, method, target, REQUEST_TIMEOUT);
+    let (code, body) = result.map_err(|e| unreachable_error(endpoint.address, &e))?;
     let value: Value = serde_json::from_str(&body).unwrap_or_default();
     match code {
         200 => Ok(value),
-        _ => Err(format!("{} refuses: {}", door.at, value["error"].as_str().unwrap_or(body.trim()))),
+        _ => Err(format!("{} refuses: {}", endpoint.address, value["error"].as_str().unwrap_or(body.trim()))),
     }
 }
 
-pub fn status(door: &Door) -> Result<Value, String> {
-    page(door, "/status", "node")
+pub fn fetch_status(endpoint: &AdminEndpoint) -> Result<Value, String> {
+    fetch_json(endpoint, "/status", "node")
 }
 
-/// Gets a page in JSON. `key` is a field that the right page has.
-fn page(door: &Door, path: &str, key: &str) -> Result<Value, String> {
-    let at = door.at;
-    let (code, body) = http::ask(door, "GET", path, PATIENCE).map_err(|e| unreached(at, &e))?;
+/// Fetches JSON from `path`. A valid response must contain the field `key`.
+fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value, String> {
+    let address = endpoint.address;
+    let (code, body) =
+        http::request(endpoint, "GET", path, REQUEST_TIMEOUT).map_err(|e| unreachable_error(address, &e))?;
     let value: Option<Value> = serde_json::from_str(&body).ok();
     match (code, value) {
         (200, Some(value)) if !value[key].is_null() => Ok(value),
         (404, Some(_)) => Err(format!(
-            "{at} runs an older release, which has no page {path}; name the admin door of a newer member"
+            "{address} runs an older release, which has no page {path}; name the admin door of a newer member"
         )),
         (_, Some(value)) if value["error"].is_string() => {
-            Err(format!("{at}: {}", value["error"].as_str().unwrap_or_default()))
+            Err(format!("{address}: {}", value["error"].as_str().unwrap_or_default()))
         }
         _ => Err(format!(
-            "{at} answers, but it is not a quorate admin door; check --admin (usually port 7470)"
+            "{address} answers, but it is not a quorate admin door; check --admin (usually port 7470)"
         )),
     }
 }
 
-pub fn unreached(at: SocketAddr, why: &std::io::Error) -> String {
-    match why.kind() {
-        std::io::ErrorKind::InvalidData => format!("{at}: no TLS: {why}; check --tls-ca and --tls-cert"),
+pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> String {
+    match error.kind() {
+        std::io::ErrorKind::InvalidData => {
+            format!("{address}: no TLS: {error}; check --tls-ca and --tls-cert")
+        }
         _ => format!(
-            "{at} does not answer: {why}; check --admin, whether the node runs, and whether it needs --tls-ca"
+            "{address} does not answer: {error}; check --admin, whether the node runs, and whether it needs --tls-ca"
         ),
     }
 }
 
-struct Whereabouts {
+struct NoLeaderReason {
     text: String,
-    may_change: bool,
+    is_transient: bool,
 }
 
-/// Explains why none of these nodes leads.
-fn whereabouts(said: &[NodeStatus]) -> Whereabouts {
+/// Explains why none of these nodes is the leader, and whether waiting may help.
+fn explain_no_leader(status: &[NodeStatus]) -> NoLeaderReason {
     let failures: Vec<&str> =
-        said.iter().filter_map(|said| said.status.as_ref().err()).map(|why| &why[..]).collect();
-    if failures.len() == said.len() {
-        return Whereabouts { text: failures.join("\n"), may_change: false };
+        status.iter().filter_map(|status| status.status.as_ref().err()).map(|error| &error[..]).collect();
+    if failures.len() == status.len() {
+        return NoLeaderReason { text: failures.join("\n"), is_transient: false };
     }
-    let followed = said.iter().filter_map(|said| said.number("leader")).next();
-    if let Some(leader) = followed {
-        let known = said.iter().any(|said| said.number("node") == Some(leader));
+    let reported_leader = status.iter().filter_map(|status| status.number("leader")).next();
+    if let Some(leader) = reported_leader {
+        let is_listed = status.iter().any(|status| status.number("node") == Some(leader));
         let text = format!("node {leader} leads; name its admin door too, with --admin");
-        // If the door of the leader is known and it does not claim to lead, an election is under way. A node that does not answer
-        // may be a leader that has just died.
-        return Whereabouts { text, may_change: known || !failures.is_empty() };
+        // If the reported leader responded but does not claim leadership, an election is in progress. An unresponsive node may be
+        // a leader that has just died.
+        return NoLeaderReason { text, is_transient: is_listed || !failures.is_empty() };
     }
     let text = format!(
         "there is no leader: {} of {} nodes named answer; a majority of the voters must run and reach each other",
-        said.len() - failures.len(),
-        said.len()
+        status.len() - failures.len(),
+        status.len()
     );
-    Whereabouts { text, may_change: true }
+    NoLeaderReason { text, is_transient: true }
 }

@@ -1,15 +1,15 @@
-//! `quorate serve`: runs one node until TERM.
+//! `quorate serve` runs one node until SIGTERM.
 
 use std::fmt::Debug;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use quorate_base::Rights;
+use quorate_base::Permissions;
 use quorate_drive as drive;
 use quorate_drive::config::{self, Config};
 use quorate_observe::audit;
-use quorate_observe::lines::{self, Line};
+use quorate_observe::recent_log::{self, LogLine};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
@@ -23,7 +23,7 @@ use crate::tools::zoo_cfg;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// TOML file with the flags below as keys; a flag wins.
+    /// TOML file with the flags below as keys. Flags override the file.
     #[arg(long)]
     config: Option<PathBuf>,
     /// A ZooKeeper server's configuration, for settings that neither the flags nor --config give.
@@ -34,95 +34,96 @@ pub struct Args {
 }
 
 impl Args {
-    fn checked(&self) -> Result<(Config, Vec<String>), String> {
-        zoo_cfg::checked(self.zoo_cfg.as_deref(), self.config.as_deref(), self.keys.clone(), false)
+    fn load_config(&self) -> Result<(Config, Vec<String>), String> {
+        zoo_cfg::load_config(self.zoo_cfg.as_deref(), self.config.as_deref(), self.keys.clone(), false)
     }
 }
 
 pub fn run(args: Args) -> Result<(), String> {
     drive::use_huge_pages();
-    let (config, warnings) = args.checked()?;
-    log(config.log);
+    let (config, warnings) = args.load_config()?;
+    init_logging(config.log);
     for warning in warnings {
         tracing::warn!("zoo.cfg: {warning}");
     }
-    let at_start = config.clone();
-    let reread = args
-        .config
-        .clone()
-        .map(|file| drive::Reread { file, read: Box::new(move || again(&args, &at_start)) });
-    drive::serve(config, reread).map_err(|e| e.to_string())
+    let initial_config = config.clone();
+    let permissions_source = args.config.clone().map(|file| drive::PermissionsSource {
+        file,
+        read: Box::new(move || reload_config(&args, &initial_config)),
+    });
+    drive::serve(config, permissions_source).map_err(|e| e.to_string())
 }
 
-/// Reads the file again for a running node. Only the rights at the admin door and the log level are applied.
-fn again(args: &Args, at_start: &Config) -> Result<Rights, String> {
-    let (config, _) = args.checked()?;
-    // On loopback all clients have all rights by default. That must not apply to a door that still listens elsewhere.
-    if (config.admin, &config.tls) != (at_start.admin, &at_start.tls) {
+/// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
+fn reload_config(args: &Args, initial_config: &Config) -> Result<Permissions, String> {
+    let (config, _) = args.load_config()?;
+    // On a loopback address, clients have all permissions by default. That default must not apply while the admin port still
+    // listens on the old address.
+    if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
         return Err("the configuration changes the address or certificates of the admin door; restart the node to apply these \
             and the new rights"
             .into());
     }
-    if let Some(levels) = LEVELS.get() {
-        levels.reload(targets(config.log)).map_err(|why| why.to_string())?;
+    if let Some(filter) = LOG_FILTER.get() {
+        filter.reload(targets(config.log)).map_err(|error| error.to_string())?;
     }
     tracing::info!(
         "the configuration was read again: admin rights and the log level apply now, all other settings after a restart"
     );
-    Ok(config.rights)
+    Ok(config.permissions)
 }
 
-/// Changes the log level of the running process.
-static LEVELS: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+/// The handle for changing the log level at run time.
+static LOG_FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// The audit log is written at any level.
+/// Returns the log filter for `level`. Audit events are logged regardless of the level.
 fn targets(level: Level) -> Targets {
     Targets::new().with_default(level).with_target(audit::TARGET, Level::INFO)
 }
 
-/// Starts the log of this process, on standard error.
-pub fn log(level: Level) {
-    let (levels, handle) = reload::Layer::new(targets(level));
-    let _ = LEVELS.set(handle);
-    let lines = tracing_subscriber::fmt::layer()
+/// Sets up logging to standard error.
+pub fn init_logging(level: Level) {
+    let (filter, handle) = reload::Layer::new(targets(level));
+    let _ = LOG_FILTER.set(handle);
+    let stderr_layer = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .with_target(false);
-    tracing_subscriber::registry().with(levels).with(lines).with(RecentLines).init();
+    tracing_subscriber::registry().with(filter).with(stderr_layer).with(RecentLines).init();
 }
 
-/// Keeps the newest lines for the admin door.
+/// A tracing layer that keeps the most recent log lines for the admin port.
 struct RecentLines;
 
 impl<S: Subscriber> Layer<S> for RecentLines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (mut text, mut at) = (String::new(), String::new());
+        let (mut text, mut time) = (String::new(), String::new());
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => text.insert_str(0, &format!("{value:?}")),
             name => text.push_str(&format!(" {name}={value:?}")),
         });
-        let _ = SystemTime.format_time(&mut Writer::new(&mut at));
-        lines::put(Line { level: *event.metadata().level(), at, text });
+        let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+        recent_log::push(LogLine { level: *event.metadata().level(), time, text });
     }
 }
 
-/// Raises the limit on open files as far as this process may.
-pub fn allow_many_files() {
+/// Raises the soft limit on open files to the hard limit.
+pub fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let files = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Reads keys of this command from a file that a flag of another command names.
-pub fn keys_in(file: &Path, flag: &str) -> Result<config::Args, String> {
-    let at = |why: String| format!("{}: {why}; check {flag}", file.display());
-    let text = std::fs::read_to_string(file).map_err(|why| at(why.to_string()))?;
-    config::Args::from_toml(&text).map_err(|why| at(why.to_string()))
+/// Reads `quorate serve` settings from a TOML file. `flag` is the option that supplied the path, for error messages.
+pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args, String> {
+    let with_path = |error: String| format!("{}: {error}; check {flag}", file.display());
+    let text = std::fs::read_to_string(file).map_err(|error| with_path(error.to_string()))?;
+    config::Args::from_toml(&text).map_err(|error| with_path(error.to_string()))
 }
 
-/// Whether the data directory already belongs to a node. Then settings for the founding of the cluster have no effect.
-pub fn has_owner(config: &mut Config) -> Result<bool, String> {
-    let owner = drive::owner(config).map_err(|e| e.to_string())?;
+/// Returns whether the data directory is already formatted. If so, the node id and cluster id on disk override those in `config`.
+pub fn load_owner(config: &mut Config) -> Result<bool, String> {
+    let owner = drive::data_dir_owner(config).map_err(|e| e.to_string())?;
     if let Some(node) = owner {
         (config.node, config.cluster) = (node, None);
     }
@@ -130,18 +131,22 @@ pub fn has_owner(config: &mut Config) -> Result<bool, String> {
 }
 
 /// Merges the flags, the file, and the settings of ZooKeeper's file, in this order of precedence, and checks them.
-pub fn checked(file: Option<&Path>, keys: config::Args, zoo: config::Args) -> Result<Config, String> {
-    let said = match file {
-        None => keys.or(zoo),
+pub fn load_config(
+    file: Option<&Path>,
+    flags: config::Args,
+    zoo_args: config::Args,
+) -> Result<Config, String> {
+    let merged = match file {
+        None => flags.or(zoo_args),
         Some(file) => {
             let text = std::fs::read_to_string(file)
                 .map_err(|e| format!("cannot read {}: {e}; check --config", file.display()))?;
             let from_file = config::Args::from_toml(&text).map_err(|e| format!("{}: {e}", file.display()))?;
-            keys.or(from_file).or(zoo)
+            flags.or(from_file).or(zoo_args)
         }
     };
-    let online = std::thread::available_parallelism().map_or(1, usize::from);
-    said.check(online).map_err(|e| match file {
+    let online_cores = std::thread::available_parallelism().map_or(1, usize::from);
+    merged.check(online_cores).map_err(|e| match file {
         Some(file) => format!("{}: {e}", file.display()),
         None => e.to_string(),
     })

@@ -1,16 +1,16 @@
-//! Tables and numbers in readable form.
+//! Formats tables and numbers for terminal output.
 
-/// Columns whose head begins with `>` are aligned to the right.
-pub fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
-    let names: Vec<String> = heads.iter().map(|head| head.trim_start_matches('>').to_owned()).collect();
-    let all = || std::iter::once(&names).chain(rows);
-    let widths: Vec<usize> = (0..heads.len())
-        .map(|at| all().map(|row| row[at].chars().count()).max().unwrap_or_default())
+/// Formats a table. A column whose header begins with `>` is right-aligned.
+pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
+    let names: Vec<String> = headers.iter().map(|header| header.trim_start_matches('>').to_owned()).collect();
+    let all_rows = || std::iter::once(&names).chain(rows);
+    let widths: Vec<usize> = (0..headers.len())
+        .map(|column| all_rows().map(|row| row[column].chars().count()).max().unwrap_or_default())
         .collect();
     let mut text = String::new();
-    for row in all() {
-        let cells = row.iter().zip(heads).zip(&widths).map(|((cell, head), &width)| {
-            if head.starts_with('>') { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+    for row in all_rows() {
+        let cells = row.iter().zip(headers).zip(&widths).map(|((cell, header), &width)| {
+            if header.starts_with('>') { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
         });
         text += cells.collect::<Vec<_>>().join("  ").trim_end();
         text.push('\n');
@@ -18,8 +18,8 @@ pub fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Bytes, in the largest unit that gives at least 1.
-pub fn bytes(count: u64) -> String {
+/// Formats a byte count in the largest binary unit in which it is at least 1.
+pub fn format_bytes(count: u64) -> String {
     let (mut value, mut unit) = (count as f64, 0);
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     while value >= 1024.0 && unit + 1 < UNITS.len() {
@@ -29,13 +29,12 @@ pub fn bytes(count: u64) -> String {
     format!("{value:.digits$} {}", UNITS[unit])
 }
 
-/// Seconds as milliseconds.
-pub fn millis(seconds: f64) -> String {
+pub fn format_millis(seconds: f64) -> String {
     format!("{:.2}", seconds * 1e3)
 }
 
-/// A rate per second.
-pub fn rate(value: f64) -> String {
+/// Formats a per-second rate as an integer, or as `< 1`.
+pub fn format_rate(value: f64) -> String {
     if value > 0.0 && value < 1.0 { "< 1".into() } else { format!("{value:.0}") }
 }
 
@@ -46,11 +45,11 @@ mod tests {
     #[test]
     fn numbers_are_right_aligned() {
         let rows = [["a", "7"], ["long", "1200"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(table(&["name", ">count"], &rows), "name  count\na         7\nlong   1200\n");
+        assert_eq!(format_table(&["name", ">count"], &rows), "name  count\na         7\nlong   1200\n");
         assert_eq!(
-            [0, 1023, 1024, 20 << 20, 3 << 40].map(bytes),
+            [0, 1023, 1024, 20 << 20, 3 << 40].map(format_bytes),
             ["0 B", "1023 B", "1.0 KiB", "20 MiB", "3.0 TiB"]
         );
-        assert_eq!([0.0, 0.2, 17.6].map(rate), ["0", "< 1", "18"]);
+        assert_eq!([0.0, 0.2, 17.6].map(format_rate), ["0", "< 1", "18"]);
     }
 }

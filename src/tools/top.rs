@@ -1,4 +1,5 @@
-//! `quorate top`: shows the cluster live in a terminal. It asks one member, and another one if that dies.
+//! `quorate top` shows a live view of the cluster in a terminal. It polls one member and fails over to another if that member
+//! dies.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
@@ -9,14 +10,14 @@ use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::tools::nodes::Nodes;
-use crate::tools::status::{findings, headline, list, members};
-use crate::tools::table::{millis, rate, table};
+use crate::tools::nodes::AdminTargets;
+use crate::tools::status::{array_items, format_findings, format_members, headline};
+use crate::tools::table::{format_millis, format_rate, format_table};
 
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: AdminTargets,
     /// Seconds between two updates, 1 or more.
     #[arg(long, default_value_t = 1, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     every: u64,
@@ -28,64 +29,67 @@ pub struct Args {
     json: bool,
 }
 
-/// How often a request to end is checked for.
-const STEP: Duration = Duration::from_millis(50);
+/// How often the loop checks for a stop signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(mut args: Args) -> Result<(), String> {
     if args.once {
-        return show(&args.nodes.overview()?, args.json).map_err(|why| why.to_string());
+        return print_overview(&args.nodes.overview()?, args.json).map_err(|error| error.to_string());
     }
-    let ended = Arc::new(AtomicBool::new(false));
+    let stop_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, ended.clone()).map_err(|why| why.to_string())?;
+        signal_hook::flag::register(signal, stop_requested.clone()).map_err(|error| error.to_string())?;
     }
     let screen = (io::stdout().is_terminal() && !args.json).then(Screen::open).transpose();
-    let screen = screen.map_err(|why| why.to_string())?;
-    while !ended.load(Ordering::Relaxed) {
-        let begun = Instant::now();
-        let seen = args.nodes.overview();
-        let shown = match (&screen, &seen) {
-            (Some(screen), Ok(cluster)) => screen.draw(&page(cluster)),
-            (Some(screen), Err(why)) => screen.draw(&format!("No node responds; retrying.\n\n{why}\n")),
-            (None, Ok(cluster)) => show(cluster, args.json),
-            (None, Err(why)) => writeln!(io::stderr(), "quorate: {why}; retrying"),
+    let screen = screen.map_err(|error| error.to_string())?;
+    while !stop_requested.load(Ordering::Relaxed) {
+        let started_at = Instant::now();
+        let overview = args.nodes.overview();
+        let result = match (&screen, &overview) {
+            (Some(screen), Ok(cluster)) => screen.draw(&render(cluster)),
+            (Some(screen), Err(error)) => screen.draw(&format!("No node responds; retrying.\n\n{error}\n")),
+            (None, Ok(cluster)) => print_overview(cluster, args.json),
+            (None, Err(error)) => writeln!(io::stderr(), "quorate: {error}; retrying"),
         };
-        if shown.is_err() {
-            return Ok(()); // The reader of the output has gone.
+        if result.is_err() {
+            return Ok(()); // The output has been closed.
         }
-        while begun.elapsed() < Duration::from_secs(args.every) && !ended.load(Ordering::Relaxed) {
-            std::thread::sleep(STEP);
+        while started_at.elapsed() < Duration::from_secs(args.every)
+            && !stop_requested.load(Ordering::Relaxed)
+        {
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(())
 }
 
-fn show(cluster: &Value, json: bool) -> io::Result<()> {
+fn print_overview(cluster: &Value, json: bool) -> io::Result<()> {
     match json {
         true => writeln!(io::stdout(), "{cluster}"),
-        false => writeln!(io::stdout(), "{}", page(cluster)),
+        false => writeln!(io::stdout(), "{}", render(cluster)),
     }
 }
 
-/// Problems come first: the end may not fit into the terminal.
-fn page(cluster: &Value) -> String {
-    let parts = [headline(cluster), findings(cluster), "\n".into(), members(cluster), "\n".into()];
-    parts.concat() + &operations(cluster)
+/// Renders one screen. Findings come before the tables, because the bottom may not fit in the terminal.
+fn render(cluster: &Value) -> String {
+    let parts =
+        [headline(cluster), format_findings(cluster), "\n".into(), format_members(cluster), "\n".into()];
+    parts.concat() + &format_operations(cluster)
 }
 
-fn operations(cluster: &Value) -> String {
-    let row = |one: &Value| {
-        let number = |key: &str| one[key].as_f64().unwrap_or(0.0);
-        let text = |key: &str| one[key].as_str().unwrap_or_default().replace('_', " ");
-        let mut row = vec![text("of"), text("op"), rate(number("rate"))];
-        row.extend(["p50", "p99", "p999", "worst"].map(|key| millis(number(key))));
+fn format_operations(cluster: &Value) -> String {
+    let row = |operation: &Value| {
+        let number = |key: &str| operation[key].as_f64().unwrap_or(0.0);
+        let text = |key: &str| operation[key].as_str().unwrap_or_default().replace('_', " ");
+        let mut row = vec![text("of"), text("op"), format_rate(number("rate"))];
+        row.extend(["p50", "p99", "p999", "worst"].map(|key| format_millis(number(key))));
         row
     };
-    let rows: Vec<_> = list(&cluster["operations"]).map(row).collect();
+    let rows: Vec<_> = array_items(&cluster["operations"]).map(row).collect();
     if rows.is_empty() {
         return "No client requests in the last ten seconds.\n".into();
     }
-    table(&["door", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">worst ms"], &rows)
+    format_table(&["door", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">worst ms"], &rows)
 }
 
 /// The terminal's alternate screen. The previous content returns when this is dropped.
@@ -113,10 +117,10 @@ impl Drop for Screen {
     }
 }
 
-/// Cuts the text to the size of the terminal. Removes control characters, which nodes might send.
+/// Clips the text to the size of the terminal. Removes control characters, which nodes might send.
 fn frame(text: &str, rows: usize, columns: usize) -> String {
-    let clipped = |line: &str| line.chars().filter(|c| !c.is_control()).take(columns).collect::<String>();
-    let lines: Vec<String> = text.lines().take(rows).map(clipped).collect();
+    let clip = |line: &str| line.chars().filter(|c| !c.is_control()).take(columns).collect::<String>();
+    let lines: Vec<String> = text.lines().take(rows).map(clip).collect();
     format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))
 }
 
@@ -134,9 +138,9 @@ mod tests {
 
     #[test]
     fn operations_are_shown_per_door() {
-        let one = json!({ "of": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
+        let operation = json!({ "of": "consul_dns", "op": "read_local", "rate": 20.0, "p50": 0.001, "p99": 0.002,
             "p999": 0.0021, "worst": 0.5 });
-        let text = operations(&json!({ "operations": [one] }));
+        let text = format_operations(&json!({ "operations": [operation] }));
         let last: Vec<&str> =
             text.lines().last().unwrap().split("  ").filter(|cell| !cell.is_empty()).collect();
         assert_eq!(

@@ -7,79 +7,80 @@ use quorate_base::date;
 use serde_json::Value;
 
 use crate::tools::http;
-use crate::tools::nodes::{Nodes, unreached};
+use crate::tools::nodes::{AdminTargets, unreachable_error};
 
-/// The timeout. The contacted node queries all members, each of which may take some seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Allows time for the contacted node to query all members, which may take several seconds.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: AdminTargets,
     /// Show the slowest batches of one minute (UTC) in the last hour, such as 14:03 or 2026-01-31T14:03
     #[arg(long, value_name = "TIME", conflicts_with = "last")]
     at: Option<String>,
     /// Show the last batches instead of the slowest.
     #[arg(long)]
     last: bool,
-    /// Print one JSON object, for programs.
+    /// Print the traces as one JSON object.
     #[arg(long)]
     json: bool,
 }
 
 pub fn run(args: &Args) -> Result<(), String> {
-    let word = match &args.at {
+    let selector = match &args.at {
         None if args.last => "last".to_owned(),
         None => "slowest".to_owned(),
-        Some(at) => {
+        Some(time) => {
             let now =
                 SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-            let minute = minute(at, now);
-            format!("minute-{}", minute.ok_or_else(|| format!("--at {at}: not a time such as 14:03"))?)
+            let minute = parse_minute(time, now);
+            format!("minute-{}", minute.ok_or_else(|| format!("--at {time}: not a time such as 14:03"))?)
         }
     };
-    let mut silent = Vec::new();
-    for door in args.nodes.doors()? {
-        let (code, body) = match http::ask(&door, "GET", &format!("/trace?of={word}"), PATIENCE) {
-            Ok(said) => said,
-            Err(why) => {
-                silent.push(unreached(door.at, &why));
-                continue;
-            }
-        };
-        let said: Value = serde_json::from_str(&body).unwrap_or_default();
+    let mut failures = Vec::new();
+    for endpoint in args.nodes.endpoints()? {
+        let (code, body) =
+            match http::request(&endpoint, "GET", &format!("/trace?of={selector}"), REQUEST_TIMEOUT) {
+                Ok(response) => response,
+                Err(error) => {
+                    failures.push(unreachable_error(endpoint.address, &error));
+                    continue;
+                }
+            };
+        let response: Value = serde_json::from_str(&body).unwrap_or_default();
         if code != 200 {
-            let why = said["error"].as_str().unwrap_or(body.trim());
-            return Err(format!("{}: {why}", door.at));
+            let error = response["error"].as_str().unwrap_or(body.trim());
+            return Err(format!("{}: {error}", endpoint.address));
         }
-        match said["batches"].as_array() {
-            _ if args.json => println!("{said:#}"),
+        match response["batches"].as_array() {
+            _ if args.json => println!("{response:#}"),
             Some(batches) if batches.is_empty() => println!("no leader has recorded a batch for that time"),
-            batches => batches.into_iter().flatten().for_each(|batch| print!("{}", account(batch))),
+            batches => batches.into_iter().flatten().for_each(|batch| print!("{}", describe_batch(batch))),
         }
         return Ok(());
     }
-    Err(silent.join("\n"))
+    Err(failures.join("\n"))
 }
 
-/// Converts a time of today, or one with a date, into minutes since 1970.
-fn minute(text: &str, now_ms: u64) -> Option<u64> {
+/// Parses `HH:MM` (today) or `YYYY-MM-DDTHH:MM` into minutes since the Unix epoch.
+fn parse_minute(text: &str, now_ms: u64) -> Option<u64> {
     let today = &date(now_ms)[..11];
     let day = if text.len() == 5 { today } else { "" };
     let (hour, minute) = text.get(text.len().checked_sub(5)?..)?.split_once(':')?;
     if hour.parse::<u8>().ok()? > 23 || minute.parse::<u8>().ok()? > 59 {
         return None;
     }
-    Some(date::read(&format!("{day}{text}:00Z"))? / 60_000)
+    Some(date::parse(&format!("{day}{text}:00Z"))? / 60_000)
 }
 
-fn took(seconds: &Value) -> String {
+fn format_duration(seconds: &Value) -> String {
     seconds.as_f64().map_or_else(|| "-".to_owned(), |seconds| format!("{:.1} ms", seconds * 1e3))
 }
 
-/// Describes one batch: when it was, how long it took, and its longest wait; then each step.
-fn account(batch: &Value) -> String {
-    let when = date(batch["at_ms"].as_u64().unwrap_or(0)).replace('T', " ");
+/// Formats a batch's timestamp, total latency and longest wait, followed by the duration of each step.
+fn describe_batch(batch: &Value) -> String {
+    let timestamp = date(batch["at_ms"].as_u64().unwrap_or(0)).replace('T', " ");
     let longest = &batch["longest"];
     let step = match longest["step"].as_str().unwrap_or_default() {
         "queue" => "behind earlier batches".to_owned(),
@@ -89,25 +90,35 @@ fn account(batch: &Value) -> String {
     };
     let mut text = format!(
         "{}  batch {}, {} commands: {}, of which {} {step}\n",
-        when.trim_end_matches('Z'),
+        timestamp.trim_end_matches('Z'),
         batch["batch"],
         batch["commands"],
-        took(&batch["whole"]),
-        took(&longest["took"]),
+        format_duration(&batch["whole"]),
+        format_duration(&longest["took"]),
     );
-    let _ = write!(text, "    queue {}, then own disk {}", took(&batch["waited"]), took(&batch["disk"]));
+    let _ = write!(
+        text,
+        "    queue {}, then own disk {}",
+        format_duration(&batch["waited"]),
+        format_duration(&batch["disk"])
+    );
     for follower in batch["followers"].as_array().into_iter().flatten() {
-        let _ = write!(text, ", node {} {}", follower[0], took(&follower[1]));
+        let _ = write!(text, ", node {} {}", follower[0], format_duration(&follower[1]));
     }
-    let _ = writeln!(text, "; decided {}, applied {}", took(&batch["decided"]), took(&batch["applied"]));
+    let _ = writeln!(
+        text,
+        "; decided {}, applied {}",
+        format_duration(&batch["decided"]),
+        format_duration(&batch["applied"])
+    );
     for member in batch["members"].as_array().into_iter().flatten() {
         let _ = writeln!(
             text,
             "    node {} since arrival: disk {}, committed {}, applied {}",
             member["node"],
-            took(&member["disk"]),
-            took(&member["decided"]),
-            took(&member["applied"])
+            format_duration(&member["disk"]),
+            format_duration(&member["decided"]),
+            format_duration(&member["applied"])
         );
     }
     text
@@ -121,10 +132,13 @@ mod tests {
 
     #[test]
     fn a_time_without_a_date_means_today() {
-        let now = date::read("2026-12-21T16:00:30Z").unwrap();
-        assert_eq!(minute("15:59", now), Some(now / 60_000 - 1));
-        assert_eq!(minute("2026-12-20T16:00", now), Some(now / 60_000 - 24 * 60));
-        assert_eq!([minute("quarter past", now), minute("", now), minute("25:99", now)], [None; 3]);
+        let now = date::parse("2026-12-21T16:00:30Z").unwrap();
+        assert_eq!(parse_minute("15:59", now), Some(now / 60_000 - 1));
+        assert_eq!(parse_minute("2026-12-20T16:00", now), Some(now / 60_000 - 24 * 60));
+        assert_eq!(
+            [parse_minute("quarter past", now), parse_minute("", now), parse_minute("25:99", now)],
+            [None; 3]
+        );
     }
 
     #[test]
@@ -135,7 +149,7 @@ mod tests {
             "longest": { "step": "follower", "node": 2, "took": 0.0389 },
             "members": [{ "node": 2, "disk": 0.0381, "decided": 0.0392, "applied": null }],
         });
-        let text = account(&batch);
+        let text = describe_batch(&batch);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines,

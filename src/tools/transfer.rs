@@ -1,6 +1,6 @@
 //! `quorate transfer`: transfers leadership to another node, for example before maintenance.
 
-use crate::tools::nodes::{NodeStatus, Nodes};
+use crate::tools::nodes::{AdminTargets, NodeStatus};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -8,32 +8,34 @@ pub struct Args {
     #[arg(value_parser = clap::value_parser!(u8).range(1..))]
     id: Option<u8>,
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: AdminTargets,
 }
 
 pub fn run(args: &Args) -> Result<(), String> {
-    let before = args.nodes.leader()?;
-    let old = before.number("node");
-    if args.id.map(u64::from) == old {
-        println!("node {} leads already", old.unwrap_or_default());
+    let old_leader = args.nodes.leader()?;
+    let old_id = old_leader.number("node");
+    if args.id.map(u64::from) == old_id {
+        println!("node {} leads already", old_id.unwrap_or_default());
         return Ok(());
     }
-    let to = args.id.map(|id| format!("?to={id}")).unwrap_or_default();
-    args.nodes.order("POST", &format!("/transfer{to}"))?;
-    let epoch = before.number("epoch");
-    let heir = |said: &NodeStatus| {
-        let later = said.number("epoch") > epoch;
-        said.number("leader").filter(|leader| later && Some(*leader) != old)
+    let query = args.id.map(|id| format!("?to={id}")).unwrap_or_default();
+    args.nodes.send_to_leader("POST", &format!("/transfer{query}"))?;
+    let epoch = old_leader.number("epoch");
+    let new_leader = |status: &NodeStatus| {
+        let is_later_epoch = status.number("epoch") > epoch;
+        status.number("leader").filter(|leader| is_later_epoch && Some(*leader) != old_id)
     };
-    let said = args.nodes.await_said("the transfer", |said| said.iter().any(|said| heir(said).is_some()))?;
-    let (heir, epoch) = said
+    let status = args
+        .nodes
+        .wait_until("the transfer", |status| status.iter().any(|status| new_leader(status).is_some()))?;
+    let (new_leader, epoch) = status
         .iter()
-        .find_map(|said| Some((heir(said)?, said.number("epoch")?)))
+        .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))
         .ok_or("the new leader is gone again; see `quorate status`")?;
-    println!("node {heir} leads, epoch {epoch}");
+    println!("node {new_leader} leads, epoch {epoch}");
     match args.id {
-        Some(id) if u64::from(id) != heir => {
-            Err(format!("node {id} was requested, but node {heir} was elected"))
+        Some(id) if u64::from(id) != new_leader => {
+            Err(format!("node {id} was requested, but node {new_leader} was elected"))
         }
         _ => Ok(()),
     }

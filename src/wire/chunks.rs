@@ -2,7 +2,7 @@
 
 use httparse::Status;
 
-use super::Malformed;
+use super::DecodeError;
 
 /// The maximum length of an incomplete chunk-size line.
 const LINE_MAX: usize = 128;
@@ -12,41 +12,41 @@ const TRAILERS_MAX: usize = 4 << 10;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Chunk<'a> {
     /// The chunk is incomplete and needs at least this many bytes of input.
-    Need(usize),
+    Incomplete(usize),
     Bytes(&'a [u8]),
     Last,
 }
 
 /// Takes one chunk of at most `max` bytes off the front of `input`.
-pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, Malformed> {
-    let bad = |why: &str| Err(Malformed(why.into()));
-    let (head, length) = match httparse::parse_chunk_size(input) {
-        Ok(Status::Complete(found)) => found,
-        Ok(Status::Partial) if input.len() < LINE_MAX => return Ok(Chunk::Need(input.len() + 1)),
-        _ => return bad("a chunk does not begin with its length"),
+pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, DecodeError> {
+    let error = |reason: &str| Err(DecodeError(reason.into()));
+    let (header_len, length) = match httparse::parse_chunk_size(input) {
+        Ok(Status::Complete(sizes)) => sizes,
+        Ok(Status::Partial) if input.len() < LINE_MAX => return Ok(Chunk::Incomplete(input.len() + 1)),
+        _ => return error("a chunk does not begin with its length"),
     };
     if length == 0 {
-        return match httparse::parse_headers(&input[head..], &mut [httparse::EMPTY_HEADER; 16]) {
-            Ok(Status::Complete((trailers, _))) => {
-                *input = &input[head + trailers..];
+        return match httparse::parse_headers(&input[header_len..], &mut [httparse::EMPTY_HEADER; 16]) {
+            Ok(Status::Complete((trailers_len, _))) => {
+                *input = &input[header_len + trailers_len..];
                 Ok(Chunk::Last)
             }
-            Ok(Status::Partial) if input.len() < TRAILERS_MAX => Ok(Chunk::Need(input.len() + 1)),
-            _ => bad("the trailers after the last chunk are invalid"),
+            Ok(Status::Partial) if input.len() < TRAILERS_MAX => Ok(Chunk::Incomplete(input.len() + 1)),
+            _ => error("the trailers after the last chunk are invalid"),
         };
     }
     if length > max as u64 {
-        return bad("the body is too large");
+        return error("the body is too large");
     }
-    let end = head + length as usize;
+    let end = header_len + length as usize;
     match input.get(end..end + 2) {
-        None => Ok(Chunk::Need(end + 2)),
+        None => Ok(Chunk::Incomplete(end + 2)),
         Some(b"\r\n") => {
-            let bytes = &input[head..end];
+            let bytes = &input[header_len..end];
             *input = &input[end + 2..];
             Ok(Chunk::Bytes(bytes))
         }
-        Some(_) => bad("a chunk is longer than its declared length"),
+        Some(_) => error("a chunk is longer than its declared length"),
     }
 }
 
@@ -57,7 +57,7 @@ pub fn put_chunk(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// The empty chunk that ends a body.
-pub const END: &[u8] = b"0\r\n\r\n";
+pub const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 
 #[cfg(test)]
 mod tests {
@@ -74,17 +74,17 @@ mod tests {
         assert_eq!(take_chunk(&mut input, 300), Ok(Chunk::Bytes(&[7; 300])));
         assert_eq!((take_chunk(&mut input, 300), input), (Ok(Chunk::Last), &b"GET"[..]));
         for end in 0..10 {
-            let found = take_chunk(&mut &stream[..end], 300);
-            assert!(matches!(found, Ok(Chunk::Need(more)) if more > end), "{end}: {found:?}");
+            let result = take_chunk(&mut &stream[..end], 300);
+            assert!(matches!(result, Ok(Chunk::Incomplete(needed)) if needed > end), "{end}: {result:?}");
         }
     }
 
     #[test]
-    fn malformed_chunks_are_refused() {
-        for bad in
+    fn malformed_chunks_are_rejected() {
+        for input in
             ["x\r\n", "-1\r\n", "5\r\nhellohello", "fffffffffffffffff\r\n", "12d\r\n", "0\r\n\0\r\n\r\n"]
         {
-            assert!(take_chunk(&mut bad.as_bytes(), 300).is_err(), "{bad:?}");
+            assert!(take_chunk(&mut input.as_bytes(), 300).is_err(), "{input:?}");
         }
         assert!(take_chunk(&mut &[b'0'; 200][..], 300).is_err(), "a length without end");
     }

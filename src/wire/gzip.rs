@@ -4,21 +4,21 @@
 use flate2::{Compress, Compression, Crc, FlushCompress, Status};
 
 /// The gzip header: deflate, no file name, no timestamp, unknown operating system.
-const HEAD: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+const HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
 /// A compressor. It has large buffers, so callers should reuse it.
 #[derive(Default)]
-pub struct Press(Option<Compress>);
+pub struct Compressor(Option<Compress>);
 
 /// The state of one gzip stream.
 #[derive(Default)]
-pub struct Gzip {
-    sum: Crc,
-    begun: bool,
+pub struct GzipStream {
+    crc: Crc,
+    has_header: bool,
 }
 
-impl Press {
-    fn pack(&mut self, bytes: &[u8], is_last: bool, out: &mut Vec<u8>) {
+impl Compressor {
+    fn compress(&mut self, bytes: &[u8], is_last: bool, out: &mut Vec<u8>) {
         let deflate = self.0.get_or_insert_with(|| Compress::new(Compression::fast(), false));
         deflate.reset();
         let flush = if is_last { FlushCompress::Finish } else { FlushCompress::Sync };
@@ -26,25 +26,25 @@ impl Press {
             out.reserve(64 + bytes.len() / 4);
             let rest = &bytes[deflate.total_in() as usize..];
             let status = deflate.compress_vec(rest, out, flush).expect("packing cannot fail");
-            let is_through = if is_last { status == Status::StreamEnd } else { out.len() < out.capacity() };
-            if is_through {
+            let is_done = if is_last { status == Status::StreamEnd } else { out.len() < out.capacity() };
+            if is_done {
                 return;
             }
         }
     }
 }
 
-impl Gzip {
+impl GzipStream {
     /// Compresses the next part and appends it to `out`.
-    pub fn put(&mut self, press: &mut Press, part: &[u8], is_last: bool, out: &mut Vec<u8>) {
-        if !std::mem::replace(&mut self.begun, true) {
-            out.extend_from_slice(HEAD);
+    pub fn put(&mut self, compressor: &mut Compressor, part: &[u8], is_last: bool, out: &mut Vec<u8>) {
+        if !std::mem::replace(&mut self.has_header, true) {
+            out.extend_from_slice(HEADER);
         }
-        self.sum.update(part);
-        press.pack(part, is_last, out);
+        self.crc.update(part);
+        compressor.compress(part, is_last, out);
         if is_last {
-            out.extend_from_slice(&self.sum.sum().to_le_bytes());
-            out.extend_from_slice(&self.sum.amount().to_le_bytes());
+            out.extend_from_slice(&self.crc.sum().to_le_bytes());
+            out.extend_from_slice(&self.crc.amount().to_le_bytes());
         }
     }
 }
@@ -59,25 +59,27 @@ mod tests {
     fn parts_decompress_to_one_text() {
         let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
         for size in [1_000, 70_000, text.len()] {
-            let (mut press, mut gzip, mut packed) = (Press::default(), Gzip::default(), Vec::new());
-            let parts = text.chunks(size).count();
-            for (nth, part) in text.chunks(size).enumerate() {
-                gzip.put(&mut press, part, nth + 1 == parts, &mut packed);
+            let (mut compressor, mut gzip, mut compressed) =
+                (Compressor::default(), GzipStream::default(), Vec::new());
+            let part_count = text.chunks(size).count();
+            for (index, part) in text.chunks(size).enumerate() {
+                gzip.put(&mut compressor, part, index + 1 == part_count, &mut compressed);
             }
-            assert!(packed.len() < text.len() * 2 / 3);
-            let mut unpacked = Vec::new();
-            flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut unpacked).unwrap();
-            assert!(unpacked == text, "in parts of {size}");
+            assert!(compressed.len() < text.len() * 2 / 3);
+            let mut decompressed = Vec::new();
+            flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut decompressed).unwrap();
+            assert!(decompressed == text, "in parts of {size}");
         }
     }
 
     #[test]
     fn an_empty_last_part_ends_the_stream() {
-        let (mut press, mut gzip, mut packed) = (Press::default(), Gzip::default(), Vec::new());
-        gzip.put(&mut press, b"hello", false, &mut packed);
-        gzip.put(&mut press, b"", true, &mut packed);
-        let mut unpacked = String::new();
-        flate2::read::GzDecoder::new(&packed[..]).read_to_string(&mut unpacked).unwrap();
-        assert_eq!(unpacked, "hello");
+        let (mut compressor, mut gzip, mut compressed) =
+            (Compressor::default(), GzipStream::default(), Vec::new());
+        gzip.put(&mut compressor, b"hello", false, &mut compressed);
+        gzip.put(&mut compressor, b"", true, &mut compressed);
+        let mut decompressed = String::new();
+        flate2::read::GzDecoder::new(&compressed[..]).read_to_string(&mut decompressed).unwrap();
+        assert_eq!(decompressed, "hello");
     }
 }

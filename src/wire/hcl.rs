@@ -3,54 +3,55 @@
 
 use serde_json::{Map, Number, Value};
 
-use super::Malformed;
+use super::DecodeError;
 
 /// The maximum nesting depth of objects and lists.
 const DEPTH_MAX: u32 = 64;
 
-pub fn parse(text: &str) -> Result<Map<String, Value>, Malformed> {
+pub fn parse(text: &str) -> Result<Map<String, Value>, DecodeError> {
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(text).map_err(|why| Malformed(format!("invalid JSON object: {why}")));
+        return serde_json::from_str(text)
+            .map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
     }
-    let mut parser = Parser { text, at: 0 };
-    let items = parser.items(DEPTH_MAX)?;
-    if parser.at < text.len() { parser.wants("a name") } else { Ok(items) }
+    let mut parser = Parser { text, position: 0 };
+    let items = parser.parse_items(DEPTH_MAX)?;
+    if parser.position < text.len() { parser.syntax_error("a name") } else { Ok(items) }
 }
 
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    position: usize,
 }
 
 impl<'a> Parser<'a> {
     fn rest(&self) -> &'a str {
-        &self.text[self.at..]
+        &self.text[self.position..]
     }
 
-    fn wants<T>(&self, what: &str) -> Result<T, Malformed> {
-        let before = &self.text[..self.at];
-        let line = before.matches('\n').count() + 1;
-        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        Err(Malformed(format!("at {line}:{column}: {what} is expected")))
+    fn syntax_error<T>(&self, expected: &str) -> Result<T, DecodeError> {
+        let consumed = &self.text[..self.position];
+        let line = consumed.matches('\n').count() + 1;
+        let column = consumed.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        Err(DecodeError(format!("at {line}:{column}: {expected} is expected")))
     }
 
-    fn take(&mut self, what: &str) -> bool {
-        let found = self.rest().starts_with(what);
-        self.at += if found { what.len() } else { 0 };
-        found
+    fn consume(&mut self, token: &str) -> bool {
+        let is_match = self.rest().starts_with(token);
+        self.position += if is_match { token.len() } else { 0 };
+        is_match
     }
 
     /// Skips whitespace and comments.
-    fn space(&mut self) -> Result<(), Malformed> {
+    fn skip_whitespace(&mut self) -> Result<(), DecodeError> {
         loop {
             let rest = self.rest();
-            self.at += rest.len() - rest.trim_start().len();
+            self.position += rest.len() - rest.trim_start().len();
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
-                self.at += rest.find('\n').unwrap_or(rest.len());
+                self.position += rest.find('\n').unwrap_or(rest.len());
             } else if rest.starts_with("/*") {
-                let Some(end) = rest.find("*/") else { return self.wants("the end of this comment") };
-                self.at += end + 2;
+                let Some(end) = rest.find("*/") else { return self.syntax_error("the end of this comment") };
+                self.position += end + 2;
             } else {
                 return Ok(());
             }
@@ -58,67 +59,67 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the items of a block or of the whole file.
-    fn items(&mut self, depth: u32) -> Result<Map<String, Value>, Malformed> {
+    fn parse_items(&mut self, depth: u32) -> Result<Map<String, Value>, DecodeError> {
         let mut items = Map::new();
         loop {
-            self.space()?;
-            let Some(name) = self.name()? else { return Ok(items) };
+            self.skip_whitespace()?;
+            let Some(name) = self.parse_name()? else { return Ok(items) };
             let mut labels = Vec::new();
             let value = loop {
                 // Each label wraps the value in another object.
                 let Some(depth) = depth.checked_sub(labels.len() as u32) else {
-                    return self.wants("less nesting");
+                    return self.syntax_error("less nesting");
                 };
-                self.space()?;
-                if self.take("=") {
-                    self.space()?;
-                    break self.value(depth)?;
+                self.skip_whitespace()?;
+                if self.consume("=") {
+                    self.skip_whitespace()?;
+                    break self.parse_value(depth)?;
                 }
                 if self.rest().starts_with('{') {
-                    break self.value(depth)?;
+                    break self.parse_value(depth)?;
                 }
-                match self.name()? {
+                match self.parse_name()? {
                     Some(label) => labels.push(label),
-                    None => return self.wants("\"=\", \"{\" or a label"),
+                    None => return self.syntax_error("\"=\", \"{\" or a label"),
                 }
             };
             let label_count = labels.len();
             let value =
                 labels.into_iter().rev().fold(value, |value, label| Map::from_iter([(label, value)]).into());
-            put(&mut items, name, value, label_count);
-            self.space()?;
-            self.take(",");
+            insert_item(&mut items, name, value, label_count);
+            self.skip_whitespace()?;
+            self.consume(",");
         }
     }
 
-    fn name(&mut self) -> Result<Option<String>, Malformed> {
+    fn parse_name(&mut self) -> Result<Option<String>, DecodeError> {
         let rest = self.rest();
         if rest.starts_with('"') {
-            return self.quoted().map(Some);
+            return self.parse_string().map(Some);
         }
         let end =
             rest.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.')).unwrap_or(rest.len());
-        self.at += end;
+        self.position += end;
         Ok(Some(rest[..end].to_string()).filter(|name| !name.is_empty()))
     }
 
-    fn value(&mut self, depth: u32) -> Result<Value, Malformed> {
+    fn parse_value(&mut self, depth: u32) -> Result<Value, DecodeError> {
         if depth == 0 {
-            return self.wants("less nesting");
+            return self.syntax_error("less nesting");
         }
         let rest = self.rest();
         if rest.starts_with('"') {
-            return self.quoted().map(Value::from);
+            return self.parse_string().map(Value::from);
         }
-        if self.take("<<") {
-            return self.heredoc().map(Value::from);
+        if self.consume("<<") {
+            return self.parse_heredoc().map(Value::from);
         }
-        if self.take("{") {
-            let items = self.items(depth - 1)?;
-            return if self.take("}") { Ok(items.into()) } else { self.wants("a name or \"}\"") };
+        if self.consume("{") {
+            let items = self.parse_items(depth - 1)?;
+            return if self.consume("}") { Ok(items.into()) } else { self.syntax_error("a name or \"}\"") };
         }
-        if self.take("[") {
-            return self.list(depth - 1);
+        if self.consume("[") {
+            return self.parse_list(depth - 1);
         }
         let end = rest
             .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.'))
@@ -127,92 +128,92 @@ impl<'a> Parser<'a> {
         let value = match word {
             "true" => Some(Value::Bool(true)),
             "false" => Some(Value::Bool(false)),
-            _ => number(word).map(Value::Number),
+            _ => parse_number(word).map(Value::Number),
         };
         match value {
             Some(value) => {
-                self.at += end;
+                self.position += end;
                 Ok(value)
             }
-            None => self.wants("a value: a quoted string, a number, true, false, a list or an object"),
+            None => self.syntax_error("a value: a quoted string, a number, true, false, a list or an object"),
         }
     }
 
-    fn list(&mut self, depth: u32) -> Result<Value, Malformed> {
-        let mut all = Vec::new();
+    fn parse_list(&mut self, depth: u32) -> Result<Value, DecodeError> {
+        let mut elements = Vec::new();
         loop {
-            self.space()?;
-            if self.take("]") {
-                return Ok(all.into());
+            self.skip_whitespace()?;
+            if self.consume("]") {
+                return Ok(elements.into());
             }
-            all.push(self.value(depth)?);
-            self.space()?;
-            if !self.take(",") && !self.rest().starts_with(']') {
-                return self.wants("\",\" or \"]\"");
+            elements.push(self.parse_value(depth)?);
+            self.skip_whitespace()?;
+            if !self.consume(",") && !self.rest().starts_with(']') {
+                return self.syntax_error("\",\" or \"]\"");
             }
         }
     }
 
-    fn quoted(&mut self) -> Result<String, Malformed> {
+    fn parse_string(&mut self) -> Result<String, DecodeError> {
         let rest = self.rest();
         let mut escaped = false;
         let end = rest[1..].find(|c| {
-            let ends = c == '"' && !escaped;
+            let is_closing_quote = c == '"' && !escaped;
             escaped = c == '\\' && !escaped;
-            ends || c == '\n'
+            is_closing_quote || c == '\n'
         });
         let Some(end) = end.filter(|end| rest.as_bytes()[end + 1] == b'"') else {
-            return self.wants("a string that ends on the same line");
+            return self.syntax_error("a string that ends on the same line");
         };
         let Ok(text) = serde_json::from_str(&rest[..end + 2].replace('\t', "\\t")) else {
-            return self.wants("a string with valid escapes");
+            return self.syntax_error("a string with valid escapes");
         };
-        self.at += end + 2;
+        self.position += end + 2;
         Ok(text)
     }
 
     /// Parses a heredoc after its `<<`. With `<<-`, the indentation of the closing line is removed from every line.
-    fn heredoc(&mut self) -> Result<String, Malformed> {
-        let is_indented = self.take("-");
+    fn parse_heredoc(&mut self) -> Result<String, DecodeError> {
+        let is_indented = self.consume("-");
         let rest = self.rest();
         let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty()) else {
-            return self.wants("a heredoc delimiter");
+            return self.syntax_error("a heredoc delimiter");
         };
         let (delimiter, mut lines) = (name.trim(), Vec::new());
         for line in body.split_inclusive('\n') {
             if line.trim() == delimiter {
                 let length: usize = lines.iter().map(|line: &&str| line.len()).sum();
-                self.at += name.len() + 1 + length + line.trim_end().len();
+                self.position += name.len() + 1 + length + line.trim_end().len();
                 let indent = if is_indented { line.len() - line.trim_start().len() } else { 0 };
                 return Ok(lines.iter().map(|line| line.get(indent..).unwrap_or(line)).collect());
             }
             lines.push(line);
         }
-        self.wants("the closing line of this heredoc")
+        self.syntax_error("the closing line of this heredoc")
     }
 }
 
-fn number(word: &str) -> Option<Number> {
-    let whole = match word.strip_prefix("0x") {
+fn parse_number(word: &str) -> Option<Number> {
+    let integer = match word.strip_prefix("0x") {
         Some(digits) => i64::from_str_radix(digits, 16).ok(),
         None => word.parse().ok(),
     };
     let is_number = word.starts_with(|c: char| c.is_ascii_digit() || c == '-');
-    whole.map(Number::from).or_else(|| word.parse().ok().filter(|_| is_number).and_then(Number::from_f64))
+    integer.map(Number::from).or_else(|| word.parse().ok().filter(|_| is_number).and_then(Number::from_f64))
 }
 
 /// Inserts an item. If the name repeats, labelled blocks are merged by label and other blocks form a list.
-fn put(items: &mut Map<String, Value>, name: String, value: Value, label_count: usize) {
+fn insert_item(items: &mut Map<String, Value>, name: String, value: Value, label_count: usize) {
     match (items.get_mut(&name), value) {
-        (Some(Value::Object(there)), Value::Object(more)) if label_count > 0 => {
-            for (label, value) in more {
-                put(there, label, value, label_count - 1);
+        (Some(Value::Object(existing)), Value::Object(additions)) if label_count > 0 => {
+            for (label, value) in additions {
+                insert_item(existing, label, value, label_count - 1);
             }
         }
-        (Some(there @ Value::Object(_)), value @ Value::Object(_)) => {
-            *there = Value::Array(vec![there.take(), value])
+        (Some(existing @ Value::Object(_)), value @ Value::Object(_)) => {
+            *existing = Value::Array(vec![existing.take(), value])
         }
-        (Some(Value::Array(all)), value @ Value::Object(_)) => all.push(value),
+        (Some(Value::Array(elements)), value @ Value::Object(_)) => elements.push(value),
         (_, value) => {
             items.insert(name, value);
         }
@@ -258,8 +259,8 @@ mod tests {
     }
 
     #[test]
-    fn malformed_hcl_is_refused_with_its_position() {
-        for (text, why) in [
+    fn malformed_hcl_is_rejected_with_its_position() {
+        for (text, expected) in [
             ("acl", "at 1:4: \"=\", \"{\" or a label is expected"),
             ("a = 1\nkey \"x\" {\n policy = read\n}", "at 3:11: a value"),
             ("a = \"x\n\"", "at 1:5: a string that ends on the same line"),
@@ -270,12 +271,12 @@ mod tests {
             ("}", "at 1:1: a name"),
             ("{\"a\": }", "invalid JSON object"),
         ] {
-            let found = parse(text).expect_err(text).to_string();
-            assert!(found.contains(why), "{text}: {found}");
+            let error = parse(text).expect_err(text).to_string();
+            assert!(error.contains(expected), "{text}: {error}");
         }
         assert!(parse(&("a ".repeat(100_000) + "{}")).is_err(), "each label nests one object");
-        for deep in ["a = [", "a {"] {
-            assert!(parse(&deep.repeat(100_000)).is_err());
+        for opener in ["a = [", "a {"] {
+            assert!(parse(&opener.repeat(100_000)).is_err());
         }
         assert!(parse(&("a = ".to_string() + &"[".repeat(100_000))).is_err());
     }

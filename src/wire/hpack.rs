@@ -5,14 +5,14 @@
 
 use std::collections::VecDeque;
 
-use super::Malformed;
+use super::DecodeError;
+use super::hpack_tables::{HUFFMAN_CODE_BITS, STATIC_TABLE};
 use super::protobuf::{put_varint, take_varint};
-use super::tables::{BITS, STATIC};
 
 /// The default size of the dynamic table, in bytes.
-pub const TABLE: usize = 4096;
+pub const DEFAULT_TABLE_BYTES: usize = 4096;
 /// The overhead that each entry adds to the size of the table.
-const ENTRY: usize = 32;
+const ENTRY_OVERHEAD: usize = 32;
 /// The maximum decoded size of a header block.
 const BLOCK_MAX: usize = 256 << 10;
 
@@ -21,105 +21,115 @@ const BLOCK_MAX: usize = 256 << 10;
 pub struct Decoder {
     /// The dynamic table, newest entry first.
     entries: VecDeque<Entry>,
-    bytes: usize,
-    /// The table size that the peer has chosen. `None` stands for `TABLE`.
-    bound: Option<usize>,
-    spare: Vec<u8>,
+    table_bytes: usize,
+    /// The table size that the peer has chosen. `None` stands for `DEFAULT_TABLE_BYTES`.
+    table_limit: Option<usize>,
+    scratch: Vec<u8>,
 }
 
 struct Entry {
     /// The name, followed by the value.
     text: Vec<u8>,
-    name: usize,
+    name_len: usize,
 }
 
 impl Entry {
     fn size(&self) -> usize {
-        self.text.len() + ENTRY
+        self.text.len() + ENTRY_OVERHEAD
     }
 }
 
-fn broken(what: &str) -> Malformed {
-    Malformed(format!("invalid header block: {what}"))
+fn decode_error(reason: &str) -> DecodeError {
+    DecodeError(format!("invalid header block: {reason}"))
 }
 
 impl Decoder {
-    /// The bytes of the dynamic table and the scratch buffer.
-    pub fn memory(&self) -> usize {
-        self.bytes + self.spare.capacity()
+    /// The memory used by the dynamic table and the scratch buffer, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.table_bytes + self.scratch.capacity()
     }
 
-    /// Calls `each` with every name and value of a complete block. After an error the connection must close, because the dynamic
+    /// Calls `on_header` with every name and value of a complete block. After an error the connection must close, because the dynamic
     /// table no longer matches the peer's.
-    pub fn decode(&mut self, mut block: &[u8], mut each: impl FnMut(&[u8], &[u8])) -> Result<(), Malformed> {
-        // One byte can name a whole entry. Allow any use of the static table, but few repetitions of the dynamic one.
-        let (mut total, max) = (0, BLOCK_MAX.min(3 * TABLE + 64 * block.len()));
+    pub fn decode(
+        &mut self,
+        mut block: &[u8],
+        mut on_header: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), DecodeError> {
+        // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit allows any use of the static
+        // table, but only a few repetitions of large dynamic entries.
+        let (mut decoded_bytes, decoded_max) = (0, BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len()));
         while let Some(&first) = block.first() {
             if first & 0x80 != 0 {
-                let index = take_int(&mut block, 7).ok_or_else(|| broken("malformed index"))?;
+                let index = take_int(&mut block, 7).ok_or_else(|| decode_error("malformed index"))?;
                 let (name, value) = self.entry(index)?;
-                total += name.len() + value.len() + ENTRY;
-                each(name, value);
+                decoded_bytes += name.len() + value.len() + ENTRY_OVERHEAD;
+                on_header(name, value);
             } else if first & 0xe0 == 0x20 {
-                let bound = take_int(&mut block, 5).filter(|bound| *bound <= TABLE);
-                self.bound = Some(bound.ok_or_else(|| broken("the dynamic table is too large"))?);
+                let table_limit =
+                    take_int(&mut block, 5).filter(|table_limit| *table_limit <= DEFAULT_TABLE_BYTES);
+                self.table_limit =
+                    Some(table_limit.ok_or_else(|| decode_error("the dynamic table is too large"))?);
                 self.evict(0);
             } else {
-                let is_kept = first & 0x40 != 0;
-                let index = take_int(&mut block, if is_kept { 6 } else { 4 })
-                    .ok_or_else(|| broken("malformed index"))?;
-                let mut text = std::mem::take(&mut self.spare);
+                let is_indexed = first & 0x40 != 0;
+                let index = take_int(&mut block, if is_indexed { 6 } else { 4 })
+                    .ok_or_else(|| decode_error("malformed index"))?;
+                let mut text = std::mem::take(&mut self.scratch);
                 text.clear();
                 match index {
-                    0 => take_string(&mut block, &mut text).ok_or_else(|| broken("malformed name"))?,
+                    0 => take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed name"))?,
                     _ => text.extend_from_slice(self.entry(index)?.0),
                 }
                 let name = text.len();
-                take_string(&mut block, &mut text).ok_or_else(|| broken("malformed value"))?;
-                total += text.len() + ENTRY;
-                each(&text[..name], &text[name..]);
-                match is_kept {
-                    true => self.keep(Entry { text, name }),
-                    false => self.spare = text,
+                take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed value"))?;
+                decoded_bytes += text.len() + ENTRY_OVERHEAD;
+                on_header(&text[..name], &text[name..]);
+                match is_indexed {
+                    true => self.insert(Entry { text, name_len: name }),
+                    false => self.scratch = text,
                 }
             }
-            if total > max {
-                return Err(broken("the headers are too large"));
+            if decoded_bytes > decoded_max {
+                return Err(decode_error("the headers are too large"));
             }
         }
         Ok(())
     }
 
-    fn entry(&self, index: usize) -> Result<(&[u8], &[u8]), Malformed> {
-        let known = index.checked_sub(1).and_then(|at| STATIC.get(at));
-        if let Some((name, value)) = known {
+    fn entry(&self, index: usize) -> Result<(&[u8], &[u8]), DecodeError> {
+        let static_entry = index.checked_sub(1).and_then(|position| STATIC_TABLE.get(position));
+        if let Some((name, value)) = static_entry {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
-        let kept = index.checked_sub(STATIC.len() + 1).and_then(|at| self.entries.get(at));
-        kept.map(|entry| entry.text.split_at(entry.name)).ok_or_else(|| broken("unknown table index"))
+        let dynamic_entry =
+            index.checked_sub(STATIC_TABLE.len() + 1).and_then(|position| self.entries.get(position));
+        dynamic_entry
+            .map(|entry| entry.text.split_at(entry.name_len))
+            .ok_or_else(|| decode_error("unknown table index"))
     }
 
-    fn keep(&mut self, entry: Entry) {
+    fn insert(&mut self, entry: Entry) {
         self.evict(entry.size());
-        if self.bytes + entry.size() <= self.bound.unwrap_or(TABLE) {
-            self.bytes += entry.size();
+        if self.table_bytes + entry.size() <= self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES) {
+            self.table_bytes += entry.size();
             self.entries.push_front(entry);
         }
     }
 
-    /// Evicts entries until `more` bytes fit or the table is empty.
-    fn evict(&mut self, more: usize) {
-        while self.bytes + more > self.bound.unwrap_or(TABLE)
+    /// Evicts the oldest entries until `needed_bytes` more bytes fit or the table is empty.
+    fn evict(&mut self, needed_bytes: usize) {
+        while self.table_bytes + needed_bytes > self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES)
             && let Some(oldest) = self.entries.pop_back()
         {
-            self.bytes -= oldest.size();
-            self.spare = oldest.text;
+            self.table_bytes -= oldest.size();
+            self.scratch = oldest.text;
         }
     }
 }
 
 /// Appends a literal header without indexing. `name` is an index into the static table, or 0 and the literal name.
-pub fn put(block: &mut Vec<u8>, name: (u8, &[u8]), value: &[u8]) {
+pub fn put_header(block: &mut Vec<u8>, name: (u8, &[u8]), value: &[u8]) {
     match name {
         (0, text) => {
             block.push(0);
@@ -142,96 +152,102 @@ pub fn put_string(block: &mut Vec<u8>, text: &[u8]) {
     block.extend_from_slice(text);
 }
 
-/// Takes an integer that starts in the low `prefix` bits of its first byte.
-pub fn take_int(input: &mut &[u8], prefix: u32) -> Option<usize> {
+/// Takes an integer that starts in the low `prefix_bits` bits of its first byte.
+pub fn take_int(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     let (&first, rest) = input.split_first()?;
     *input = rest;
-    let mask = (1usize << prefix) - 1;
-    let small = first as usize & mask;
-    if small < mask {
-        return Some(small);
+    let mask = (1usize << prefix_bits) - 1;
+    let prefix_value = first as usize & mask;
+    if prefix_value < mask {
+        return Some(prefix_value);
     }
-    let more = take_varint(input)?;
-    usize::try_from(more).ok()?.checked_add(mask)
+    let remainder = take_varint(input)?;
+    usize::try_from(remainder).ok()?.checked_add(mask)
 }
 
 /// Takes a string without decoding it. Also returns whether it is Huffman-coded.
-pub fn take_raw<'a>(input: &mut &'a [u8]) -> Option<(bool, &'a [u8])> {
-    let huffman = input.first()? & 0x80 != 0;
+pub fn take_raw_string<'a>(input: &mut &'a [u8]) -> Option<(bool, &'a [u8])> {
+    let is_huffman = input.first()? & 0x80 != 0;
     let length = take_int(input, 7)?;
     let (bytes, rest) = input.split_at_checked(length)?;
     *input = rest;
-    Some((huffman, bytes))
+    Some((is_huffman, bytes))
 }
 
-fn take_string(input: &mut &[u8], into: &mut Vec<u8>) -> Option<()> {
-    let (huffman, bytes) = take_raw(input)?;
-    if huffman {
-        return unpack(bytes, into);
+fn take_string(input: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let (is_huffman, bytes) = take_raw_string(input)?;
+    if is_huffman {
+        return huffman_decode(bytes, out);
     }
-    into.extend_from_slice(bytes);
+    out.extend_from_slice(bytes);
     Some(())
 }
 
-/// The Huffman codes of one length. Left-aligned in 32 bits, they span `first..end`. `byte` is the index of the first code's
-/// symbol in `BYTES`.
+/// The Huffman codes of one length. Left-aligned in 32 bits, they span `first..end`. `first_symbol` is the index of the first
+/// code's symbol in `SYMBOLS`.
 #[derive(Clone, Copy)]
-struct Class {
+struct CodeRange {
     bits: u32,
     first: u32,
     end: u64,
-    byte: usize,
+    first_symbol: usize,
 }
 
-const BITS_LEAST: u32 = 5;
-const BITS_MOST: u32 = 30;
-const CLASSES: [Class; (BITS_MOST - BITS_LEAST + 1) as usize] = classes().0;
+const CODE_BITS_MIN: u32 = 5;
+const CODE_BITS_MAX: u32 = 30;
+const CODE_RANGES: [CodeRange; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize] = build_huffman_tables().0;
 /// The symbols, in the order of their codes.
-const BYTES: [u8; 256] = classes().1;
+const SYMBOLS: [u8; 256] = build_huffman_tables().1;
 
-const fn classes() -> ([Class; (BITS_MOST - BITS_LEAST + 1) as usize], [u8; 256]) {
-    let mut classes = [Class { bits: 0, first: 0, end: 0, byte: 0 }; (BITS_MOST - BITS_LEAST + 1) as usize];
-    let (mut bytes, mut count, mut code, mut bits) = ([0; 256], 0, 0u64, BITS_LEAST);
-    while bits <= BITS_MOST {
+const fn build_huffman_tables() -> ([CodeRange; (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize], [u8; 256]) {
+    let mut ranges = [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 };
+        (CODE_BITS_MAX - CODE_BITS_MIN + 1) as usize];
+    let (mut symbols, mut count, mut code, mut bits) = ([0; 256], 0, 0u64, CODE_BITS_MIN);
+    while bits <= CODE_BITS_MAX {
         let first = code << (32 - bits);
         let start = count;
         let mut byte = 0;
         while byte < 256 {
-            if BITS[byte] as u32 == bits {
-                bytes[count] = byte as u8;
+            if HUFFMAN_CODE_BITS[byte] as u32 == bits {
+                symbols[count] = byte as u8;
                 count += 1;
                 code += 1;
             }
             byte += 1;
         }
-        classes[(bits - BITS_LEAST) as usize] =
-            Class { bits, first: first as u32, end: code << (32 - bits), byte: start };
+        ranges[(bits - CODE_BITS_MIN) as usize] =
+            CodeRange { bits, first: first as u32, end: code << (32 - bits), first_symbol: start };
         code <<= 1;
         bits += 1;
     }
-    (classes, bytes)
+    (ranges, symbols)
 }
 
 /// Decodes a Huffman-coded string. Returns `None` for an invalid code or invalid padding.
-fn unpack(coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let (mut word, mut have, mut rest) = (0u64, 0u32, coded.iter());
+fn huffman_decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let (mut bit_buffer, mut bit_count, mut rest) = (0u64, 0u32, encoded.iter());
     loop {
-        while have <= 56
+        while bit_count <= 56
             && let Some(&byte) = rest.next()
         {
-            word |= u64::from(byte) << (56 - have);
-            have += 8;
+            bit_buffer |= u64::from(byte) << (56 - bit_count);
+            bit_count += 8;
         }
-        let code = (word >> 32) as u32;
-        let class =
-            CLASSES.iter().find(|class| u64::from(code) < class.end).filter(|class| class.bits <= have);
-        let Some(class) = class else {
-            let padding = !(u64::MAX >> have.min(63));
-            return (have < 8 && word == padding).then_some(());
+        // The Huffman code is canonical, so left-aligned codes increase with their length. The first range that ends above the
+        // next 32 bits gives the length of the next code.
+        let code = (bit_buffer >> 32) as u32;
+        let range = CODE_RANGES
+            .iter()
+            .find(|range| u64::from(code) < range.end)
+            .filter(|range| range.bits <= bit_count);
+        let Some(range) = range else {
+            // No complete code remains. Valid padding has fewer than 8 bits, all of them ones.
+            let padding = !(u64::MAX >> bit_count.min(63));
+            return (bit_count < 8 && bit_buffer == padding).then_some(());
         };
-        out.push(BYTES[class.byte + ((code - class.first) >> (32 - class.bits)) as usize]);
-        word <<= class.bits;
-        have -= class.bits;
+        out.push(SYMBOLS[range.first_symbol + ((code - range.first) >> (32 - range.bits)) as usize]);
+        bit_buffer <<= range.bits;
+        bit_count -= range.bits;
     }
 }
 
@@ -239,67 +255,67 @@ fn unpack(coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
 mod tests {
     use super::*;
 
-    fn bytes(hex: &str) -> Vec<u8> {
-        let digits: Vec<u8> = hex.bytes().filter(|b| *b != b' ').collect();
+    fn from_hex(hex: &str) -> Vec<u8> {
+        let digits: Vec<u8> = hex.bytes().filter(|raw| *raw != b' ').collect();
         hex::decode(digits).unwrap()
     }
 
-    fn read(decoder: &mut Decoder, hex: &str) -> Vec<String> {
-        let mut all = Vec::new();
-        let text = |b: &[u8]| String::from_utf8(b.to_vec()).unwrap();
+    fn decode_hex(decoder: &mut Decoder, hex: &str) -> Vec<String> {
+        let mut headers = Vec::new();
+        let text = |raw: &[u8]| String::from_utf8(raw.to_vec()).unwrap();
         decoder
-            .decode(&bytes(hex), |name, value| all.push(format!("{}: {}", text(name), text(value))))
+            .decode(&from_hex(hex), |name, value| headers.push(format!("{}: {}", text(name), text(value))))
             .unwrap();
-        all
+        headers
     }
 
     /// RFC 7541, C.4: three Huffman-coded requests on one connection.
     #[test]
     fn the_examples_of_the_rfc_are_decoded() {
         let mut decoder = Decoder::default();
-        let first = read(&mut decoder, "8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff");
+        let first = decode_hex(&mut decoder, "8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff");
         assert_eq!(first, [":method: GET", ":scheme: http", ":path: /", ":authority: www.example.com"]);
-        let second = read(&mut decoder, "8286 84be 5886 a8eb 1064 9cbf");
+        let second = decode_hex(&mut decoder, "8286 84be 5886 a8eb 1064 9cbf");
         assert_eq!(second[3..], [":authority: www.example.com", "cache-control: no-cache"]);
-        let third = read(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
+        let third = decode_hex(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
         assert_eq!(
             third[2..],
             [":path: /index.html", ":authority: www.example.com", "custom-key: custom-value"]
         );
-        assert_eq!((decoder.entries.len(), decoder.bytes), (3, 164));
+        assert_eq!((decoder.entries.len(), decoder.table_bytes), (3, 164));
     }
 
     #[test]
     fn every_byte_has_its_code_and_padding_is_checked() {
         // Rebuild the codes of the RFC's appendix from their lengths.
         let mut codes = [(0u32, 0u32); 256];
-        for class in CLASSES {
-            let mut at = class.byte;
-            let mut code = class.first >> (32 - class.bits);
-            while at < 256 && u32::from(BITS[BYTES[at] as usize]) == class.bits {
-                codes[BYTES[at] as usize] = (code, class.bits);
-                (at, code) = (at + 1, code + 1);
+        for range in CODE_RANGES {
+            let mut position = range.first_symbol;
+            let mut code = range.first >> (32 - range.bits);
+            while position < 256 && u32::from(HUFFMAN_CODE_BITS[SYMBOLS[position] as usize]) == range.bits {
+                codes[SYMBOLS[position] as usize] = (code, range.bits);
+                (position, code) = (position + 1, code + 1);
             }
         }
         assert_eq!(codes[b'0' as usize], (0, 5));
         assert_eq!(codes[b'~' as usize], (0x1ffd, 13));
         assert_eq!(codes[22], (0x3fff_fffe, 30));
-        let all: Vec<u8> = (0..=255).collect();
+        let all_bytes: Vec<u8> = (0..=255).collect();
         let mut bits: Vec<bool> = Vec::new();
-        for byte in &all {
+        for byte in &all_bytes {
             let (code, count) = codes[*byte as usize];
             bits.extend((0..count).rev().map(|n| code >> n & 1 == 1));
         }
         bits.resize(bits.len().next_multiple_of(8), true);
-        let packed: Vec<u8> = bits
+        let encoded: Vec<u8> = bits
             .chunks(8)
-            .map(|eight| eight.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit)))
+            .map(|octet| octet.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit)))
             .collect();
         let mut out = Vec::new();
-        assert_eq!((unpack(&packed, &mut out), out), (Some(()), all));
-        for bad in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
+        assert_eq!((huffman_decode(&encoded, &mut out), out), (Some(()), all_bytes));
+        for input in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
             // Eight bits of padding; padding with zeros; more than a byte of padding; the EOS code.
-            assert_eq!(unpack(bad, &mut Vec::new()), None, "{bad:?}");
+            assert_eq!(huffman_decode(input, &mut Vec::new()), None, "{input:?}");
         }
     }
 
@@ -311,13 +327,13 @@ mod tests {
             put_string(&mut block, format!("name-{n}").as_bytes());
             put_string(&mut block, &[b'v'; 60]);
             decoder.decode(&block, |_, _| {}).unwrap();
-            assert!(decoder.bytes <= TABLE);
+            assert!(decoder.table_bytes <= DEFAULT_TABLE_BYTES);
         }
         let mut newest = Vec::new();
         decoder.decode(&[0x80 | 62], |name, _| newest = name.to_vec()).unwrap();
         assert_eq!(newest, b"name-199");
         decoder.decode(&[0x20], |_, _| {}).unwrap();
-        assert_eq!((decoder.entries.len(), decoder.bytes), (0, 0));
+        assert_eq!((decoder.entries.len(), decoder.table_bytes), (0, 0));
         assert!(decoder.decode(&[0x80 | 62], |_, _| {}).is_err());
         assert!(
             decoder.decode(&[0x3f, 0xff, 0xff, 0x7f], |_, _| {}).is_err(),
@@ -328,22 +344,24 @@ mod tests {
     #[test]
     fn headers_round_trip() {
         let mut block = vec![0x88];
-        put(&mut block, (31, b""), b"application/grpc");
-        put(&mut block, (0, b"grpc-message"), &[b'm'; 300]);
-        put(&mut block, (8, b""), b"503");
-        let mut all = Vec::new();
-        Decoder::default().decode(&block, |name, value| all.push((name.to_vec(), value.to_vec()))).unwrap();
-        assert_eq!(all[0], (b":status".to_vec(), b"200".to_vec()));
-        assert_eq!(all[1], (b"content-type".to_vec(), b"application/grpc".to_vec()));
-        assert_eq!(all[2], (b"grpc-message".to_vec(), vec![b'm'; 300]));
-        assert_eq!(all[3], (b":status".to_vec(), b"503".to_vec()));
+        put_header(&mut block, (31, b""), b"application/grpc");
+        put_header(&mut block, (0, b"grpc-message"), &[b'm'; 300]);
+        put_header(&mut block, (8, b""), b"503");
+        let mut headers = Vec::new();
+        Decoder::default()
+            .decode(&block, |name, value| headers.push((name.to_vec(), value.to_vec())))
+            .unwrap();
+        assert_eq!(headers[0], (b":status".to_vec(), b"200".to_vec()));
+        assert_eq!(headers[1], (b"content-type".to_vec(), b"application/grpc".to_vec()));
+        assert_eq!(headers[2], (b"grpc-message".to_vec(), vec![b'm'; 300]));
+        assert_eq!(headers[3], (b":status".to_vec(), b"503".to_vec()));
     }
 
     #[test]
     fn a_small_block_cannot_repeat_a_large_entry() {
         let (mut decoder, mut block) = (Decoder::default(), Vec::new());
-        put(&mut block, (0, b"name"), &[1; 4000]);
-        block[0] |= 0x40; // Adds the header to the table, with the index 62.
+        put_header(&mut block, (0, b"name"), &[1; 4000]);
+        block[0] |= 0x40; // Set incremental indexing, which adds the header to the dynamic table at index 62.
         decoder.decode(&block, |_, _| {}).unwrap();
         assert!(decoder.decode(&[0x80 | 62; 2], |_, _| {}).is_ok());
         assert!(decoder.decode(&[0x80 | 62; 60], |_, _| {}).is_err());

@@ -15,26 +15,27 @@ pub const EMPTY_HEADERS: [httparse::Header<'static>; HEADERS_MAX] = [httparse::E
 
 /// The request reader of one connection.
 #[derive(Debug, Default)]
-pub struct Requests {
+pub struct RequestReader {
     /// Whether `100 Continue` has been sent for the current request.
-    invited: bool,
+    continue_sent: bool,
     /// The state of an incomplete chunked body.
-    growing: Option<Box<Growing>>,
+    chunked_body: Option<Box<ChunkedBody>>,
 }
 
 /// An incomplete chunked body. The request stays in the input until it is complete, but each chunk is parsed only once.
 #[derive(Debug, Default)]
-struct Growing {
+struct ChunkedBody {
     /// The number of input bytes parsed so far.
-    seen: usize,
+    parsed_bytes: usize,
     body: Vec<u8>,
-    /// The framing overhead beyond the allowance. It needs a bound because it stays in the input buffer.
-    excess: usize,
+    /// The framing overhead in excess of the per-chunk allowance. It must be limited because the framing stays in the input
+    /// buffer.
+    excess_overhead: usize,
 }
 
 /// The framing overhead allowed for each chunk, and the excess allowed for a body. The values are those of Go's server.
-const AROUND: usize = 16;
-const EXCESS_MAX: usize = 16 << 10;
+const CHUNK_OVERHEAD: usize = 16;
+const EXCESS_OVERHEAD_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
 pub struct Request<'a, 'h> {
@@ -43,19 +44,21 @@ pub struct Request<'a, 'h> {
     pub headers: Headers<'a, 'h>,
     pub body: Cow<'a, [u8]>,
     /// Whether the connection must close after the response.
-    pub closes: bool,
-    /// Whether the client uses HTTP/1.0. It has no chunks, so a response without a length ends with the connection.
-    pub is_old: bool,
+    pub should_close: bool,
+    /// Whether the client uses HTTP/1.0, which has no chunked encoding. A response without a length then ends when the connection
+    /// closes.
+    pub is_http10: bool,
 }
 
 /// The result of reading one request.
 #[derive(Debug)]
-pub enum Front<'a, 'h> {
+pub enum ParseResult<'a, 'h> {
     /// The request is incomplete and needs at least this many bytes of input.
-    Need(usize),
-    Whole(Request<'a, 'h>),
-    /// The request is invalid. Respond with this status and text, then close: the start of the next request is unknown.
-    Bad(u16, &'static str),
+    Incomplete(usize),
+    Complete(Request<'a, 'h>),
+    /// The request is invalid. The caller must respond with this status and text and close the connection, because the start of
+    /// the next request is unknown.
+    Invalid(u16, &'static str),
 }
 
 /// Header lookup by case-insensitive name.
@@ -63,32 +66,33 @@ pub enum Front<'a, 'h> {
 pub struct Headers<'a, 'h>(pub &'h [httparse::Header<'a>]);
 
 impl<'a, 'h> Headers<'a, 'h> {
-    pub fn all(self, name: &str) -> impl Iterator<Item = &'a [u8]> {
+    pub fn get_all(self, name: &str) -> impl Iterator<Item = &'a [u8]> {
         self.0.iter().filter(move |header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
     }
 
     /// The first value of a header, or an empty slice if it is absent.
-    pub fn first(self, name: &str) -> &'a [u8] {
-        self.all(name).next().unwrap_or_default()
+    pub fn get(self, name: &str) -> &'a [u8] {
+        self.get_all(name).next().unwrap_or_default()
     }
 
-    /// Whether a header's comma-separated list contains `word`, ignoring case.
-    pub fn has(self, name: &str, word: &str) -> bool {
-        let mut words = self.all(name).flat_map(|value| value.split(|byte| *byte == b','));
-        words.any(|said| said.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
+    /// Whether a header's comma-separated list contains `token`, ignoring case.
+    pub fn has_token(self, name: &str, token: &str) -> bool {
+        let mut tokens = self.get_all(name).flat_map(|value| value.split(|byte| *byte == b','));
+        tokens.any(|candidate| candidate.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
     }
 
-    /// Whether the connection closes after the response. HTTP/1.0 (`is_old`) closes unless the client asks for keep-alive.
-    pub fn closes(self, is_old: bool) -> bool {
-        self.has("connection", "close") || is_old && !self.has("connection", "keep-alive")
+    /// Whether the connection closes after the response. An HTTP/1.0 connection closes unless the client requests keep-alive.
+    pub fn should_close(self, is_http10: bool) -> bool {
+        self.has_token("connection", "close") || is_http10 && !self.has_token("connection", "keep-alive")
     }
 
-    /// Appends the headers that a proxy passes on: not those that describe the connection or the framing, nor those in `omitted`.
+    /// Appends the end-to-end headers, which a proxy forwards. Skips hop-by-hop headers, framing headers and the names in
+    /// `omitted`.
     pub fn put_end_to_end(self, out: &mut Vec<u8>, omitted: &[&str]) {
-        let own =
+        let hop_by_hop =
             ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
         for header in self.0 {
-            if !own.iter().chain(omitted).any(|name| name.eq_ignore_ascii_case(header.name)) {
+            if !hop_by_hop.iter().chain(omitted).any(|name| name.eq_ignore_ascii_case(header.name)) {
                 put_header(out, header.name, header.value);
             }
         }
@@ -96,10 +100,10 @@ impl<'a, 'h> Headers<'a, 'h> {
 
     /// Returns the body's length and whether it is chunked. To prevent request smuggling, returns `None` for ambiguous framing:
     /// two lengths, a signed length, or both a length and chunks.
-    pub fn body(self) -> Option<(usize, bool)> {
-        let mut all = self.all("content-length");
-        let Some(text) = all.next() else {
-            let mut codings = self.all("transfer-encoding");
+    pub fn body_framing(self) -> Option<(usize, bool)> {
+        let mut lengths = self.get_all("content-length");
+        let Some(text) = lengths.next() else {
+            let mut codings = self.get_all("transfer-encoding");
             return match (codings.next(), codings.next()) {
                 (None, _) => Some((0, false)),
                 (Some(coding), None) => coding.eq_ignore_ascii_case(b"chunked").then_some((0, true)),
@@ -107,19 +111,19 @@ impl<'a, 'h> Headers<'a, 'h> {
             };
         };
         let is_number = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
-        let is_alone = all.next().is_none() && self.all("transfer-encoding").next().is_none();
-        let length = std::str::from_utf8(text).ok().filter(|_| is_number && is_alone)?.parse().ok()?;
+        let is_unambiguous = lengths.next().is_none() && self.get_all("transfer-encoding").next().is_none();
+        let length = std::str::from_utf8(text).ok().filter(|_| is_number && is_unambiguous)?.parse().ok()?;
         Some((length, false))
     }
 }
 
 /// Whether `Accept-Encoding` lists gzip with a weight above zero.
 pub fn accepts_gzip(headers: Headers<'_, '_>) -> bool {
-    let mut words = headers.all("accept-encoding").flat_map(|value| value.split(|byte| *byte == b','));
-    words.any(|word| {
-        let mut parts = word.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
-        let is_it = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(b"gzip"));
-        is_it
+    let mut codings = headers.get_all("accept-encoding").flat_map(|value| value.split(|byte| *byte == b','));
+    codings.any(|coding| {
+        let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+        let is_gzip = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(b"gzip"));
+        is_gzip
             && !parts.any(|part| {
                 part.strip_prefix(b"q=").is_some_and(|q| q.iter().all(|byte| b"0.".contains(byte)))
             })
@@ -129,35 +133,39 @@ pub fn accepts_gzip(headers: Headers<'_, '_>) -> bool {
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 /// A request without its body.
-struct Head<'a, 'h> {
+struct RequestHead<'a, 'h> {
     length: usize,
     method: &'a str,
     target: &'a str,
     headers: Headers<'a, 'h>,
-    closes: bool,
-    is_old: bool,
-    /// See `Headers::body`.
-    body: (usize, bool),
+    should_close: bool,
+    is_http10: bool,
+    /// The body's length and whether it is chunked. See `Headers::body_framing`.
+    body_framing: (usize, bool),
 }
 
 fn read_head<'a, 'h>(
     bytes: &'a [u8],
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
-) -> Result<Head<'a, 'h>, Front<'a, 'h>> {
+) -> Result<RequestHead<'a, 'h>, ParseResult<'a, 'h>> {
     let mut request = httparse::Request::new(headers);
     let length = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) if length <= HEAD_MAX => length,
-        Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => return Err(Front::Need(bytes.len() + 1)),
-        Ok(_) | Err(httparse::Error::TooManyHeaders) => {
-            return Err(Front::Bad(431, "the request headers are too large"));
+        Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => {
+            return Err(ParseResult::Incomplete(bytes.len() + 1));
         }
-        Err(_) => return Err(Front::Bad(400, "the request is not valid HTTP")),
+        Ok(_) | Err(httparse::Error::TooManyHeaders) => {
+            return Err(ParseResult::Invalid(431, "the request headers are too large"));
+        }
+        Err(_) => return Err(ParseResult::Invalid(400, "the request is not valid HTTP")),
     };
     let (method, target) = (request.method.unwrap_or_default(), request.path.unwrap_or_default());
-    let (headers, is_old) = (Headers(request.headers), request.version == Some(0));
-    let closes = headers.closes(is_old);
-    let body = headers.body().ok_or(Front::Bad(400, "Content-Length or Transfer-Encoding is invalid"))?;
-    Ok(Head { length, method, target, headers, closes, is_old, body })
+    let (headers, is_http10) = (Headers(request.headers), request.version == Some(0));
+    let should_close = headers.should_close(is_http10);
+    let body_framing = headers
+        .body_framing()
+        .ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
+    Ok(RequestHead { length, method, target, headers, should_close, is_http10, body_framing })
 }
 
 /// Takes only the head of a request, so that the caller can stream the body. Also returns the body's length, or `None` if the
@@ -166,24 +174,24 @@ pub fn take_head<'a, 'h>(
     input: &mut &'a [u8],
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
     out: &mut Vec<u8>,
-) -> (Front<'a, 'h>, Option<u64>) {
+) -> (ParseResult<'a, 'h>, Option<u64>) {
     let head = match read_head(input, headers) {
         Ok(head) => head,
-        Err(front) => return (front, None),
+        Err(result) => return (result, None),
     };
-    let Head { length, method, target, headers, closes, is_old, body } = head;
-    if headers.has("expect", "100-continue") {
+    let RequestHead { length, method, target, headers, should_close, is_http10, body_framing } = head;
+    if headers.has_token("expect", "100-continue") {
         out.extend_from_slice(CONTINUE);
     }
     *input = &input[length..];
-    let request = Request { method, target, headers, body: Cow::Borrowed(&[]), closes, is_old };
-    (Front::Whole(request), (!body.1).then_some(body.0 as u64))
+    let request = Request { method, target, headers, body: Cow::Borrowed(&[]), should_close, is_http10 };
+    (ParseResult::Complete(request), (!body_framing.1).then_some(body_framing.0 as u64))
 }
 
-impl Requests {
+impl RequestReader {
     /// The bytes held for an incomplete chunked body.
-    pub fn memory(&self) -> usize {
-        self.growing.as_ref().map_or(0, |growing| growing.body.capacity())
+    pub fn memory_bytes(&self) -> usize {
+        self.chunked_body.as_ref().map_or(0, |chunked_body| chunked_body.body.capacity())
     }
 
     /// Takes a request with at most `body_max` bytes of body off the front of `input`. Writes `100 Continue` to `out` if the
@@ -194,67 +202,84 @@ impl Requests {
         headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
         body_max: usize,
         out: &mut Vec<u8>,
-    ) -> Front<'a, 'h> {
+    ) -> ParseResult<'a, 'h> {
         let bytes = *input;
-        let Head { length: head, method, target, headers, closes, is_old, body } =
+        let RequestHead { length: head, method, target, headers, should_close, is_http10, body_framing } =
             match read_head(bytes, headers) {
                 Ok(head) => head,
-                Err(front) => return front,
+                Err(result) => return result,
             };
-        let (length, in_chunks) = body;
+        let (length, is_chunked) = body_framing;
         if length > body_max {
-            return Front::Bad(413, "the request body is too large");
+            return ParseResult::Invalid(413, "the request body is too large");
         }
-        let is_whole = !in_chunks && bytes.len() >= head + length;
-        if !is_whole && headers.has("expect", "100-continue") && !self.invited {
-            self.invited = true;
+        let is_complete = !is_chunked && bytes.len() >= head + length;
+        if !is_complete && headers.has_token("expect", "100-continue") && !self.continue_sent {
+            self.continue_sent = true;
             out.extend_from_slice(CONTINUE);
         }
-        let (end, body) = if in_chunks {
-            match self.grow(bytes, head, body_max) {
-                Ok(grown) => (grown.seen, Cow::Owned(grown.body)),
-                Err(front) => return front,
+        let (end, body_framing) = if is_chunked {
+            match self.read_chunks(bytes, head, body_max) {
+                Ok(chunked_body) => (chunked_body.parsed_bytes, Cow::Owned(chunked_body.body)),
+                Err(result) => return result,
             }
-        } else if is_whole {
+        } else if is_complete {
             (head + length, Cow::Borrowed(&bytes[head..head + length]))
         } else {
-            return Front::Need(head + length);
+            return ParseResult::Incomplete(head + length);
         };
-        self.invited = false;
+        self.continue_sent = false;
         *input = &bytes[end..];
-        Front::Whole(Request { method, target, headers, body, closes, is_old })
+        ParseResult::Complete(Request {
+            method,
+            target,
+            headers,
+            body: body_framing,
+            should_close,
+            is_http10,
+        })
     }
 
-    fn grow<'a, 'h>(&mut self, bytes: &[u8], head: usize, body_max: usize) -> Result<Growing, Front<'a, 'h>> {
-        let growing = self.growing.get_or_insert_with(|| Growing { seen: head, ..Growing::default() }.into());
+    fn read_chunks<'a, 'h>(
+        &mut self,
+        bytes: &[u8],
+        head_len: usize,
+        body_max: usize,
+    ) -> Result<ChunkedBody, ParseResult<'a, 'h>> {
+        let chunked_body = self
+            .chunked_body
+            .get_or_insert_with(|| ChunkedBody { parsed_bytes: head_len, ..ChunkedBody::default() }.into());
         loop {
-            let mut rest = &bytes[growing.seen..];
-            let chunk = take_chunk(&mut rest, body_max - growing.body.len());
+            let mut rest = &bytes[chunked_body.parsed_bytes..];
+            let chunk = take_chunk(&mut rest, body_max - chunked_body.body.len());
             match chunk {
-                Ok(Chunk::Need(more)) => return Err(Front::Need(growing.seen + more)),
+                Ok(Chunk::Incomplete(needed)) => {
+                    return Err(ParseResult::Incomplete(chunked_body.parsed_bytes + needed));
+                }
                 Ok(Chunk::Bytes(part)) => {
-                    growing.body.extend_from_slice(part);
-                    let taken = bytes.len() - rest.len() - growing.seen;
-                    growing.excess = (growing.excess + taken).saturating_sub(AROUND + 2 * part.len());
-                    if growing.excess > EXCESS_MAX {
-                        return Err(Front::Bad(400, "the chunked body has too much overhead"));
+                    chunked_body.body.extend_from_slice(part);
+                    let consumed = bytes.len() - rest.len() - chunked_body.parsed_bytes;
+                    chunked_body.excess_overhead = (chunked_body.excess_overhead + consumed)
+                        .saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
+                    if chunked_body.excess_overhead > EXCESS_OVERHEAD_MAX {
+                        return Err(ParseResult::Invalid(400, "the chunked body has too much overhead"));
                     }
                 }
                 Ok(Chunk::Last) => {
-                    growing.seen = bytes.len() - rest.len();
-                    return Ok(*self.growing.take().expect("just seen"));
+                    chunked_body.parsed_bytes = bytes.len() - rest.len();
+                    return Ok(*self.chunked_body.take().expect("just seen"));
                 }
                 Err(_) => {
-                    return Err(Front::Bad(400, "the chunked body is malformed or too large"));
+                    return Err(ParseResult::Invalid(400, "the chunked body is malformed or too large"));
                 }
             }
-            growing.seen = bytes.len() - rest.len();
+            chunked_body.parsed_bytes = bytes.len() - rest.len();
         }
     }
 }
 
-/// Decodes percent escapes. With `plus`, `+` becomes a space.
-pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
+/// Decodes percent escapes. With `plus_as_space`, `+` becomes a space.
+pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
     if !text.iter().any(|byte| matches!(byte, b'%' | b'+')) {
         return Some(text.to_vec());
     }
@@ -267,7 +292,7 @@ pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
                 out.extend(<[u8; 1]>::from_hex(digits).ok()?);
                 rest = tail;
             }
-            b'+' if plus => out.push(b' '),
+            b'+' if plus_as_space => out.push(b' '),
             byte => out.push(byte),
         }
     }
@@ -275,7 +300,7 @@ pub fn decoded(text: &[u8], plus: bool) -> Option<Vec<u8>> {
 }
 
 /// Escapes the bytes that may not appear in a path.
-pub fn encoded(path: &[u8]) -> String {
+pub fn percent_encode(path: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
     path.iter()
         .map(|byte| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") })
@@ -283,17 +308,17 @@ pub fn encoded(path: &[u8]) -> String {
 }
 
 /// Appends a number in decimal.
-pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
-    let (mut digits, mut at) = ([0; 20], 20);
+pub fn put_decimal(out: &mut Vec<u8>, mut number: u64) {
+    let (mut digits, mut offset) = ([0; 20], 20);
     loop {
-        at -= 1;
-        digits[at] = b'0' + (number % 10) as u8;
+        offset -= 1;
+        digits[offset] = b'0' + (number % 10) as u8;
         number /= 10;
         if number == 0 {
             break;
         }
     }
-    out.extend_from_slice(&digits[at..]);
+    out.extend_from_slice(&digits[offset..]);
 }
 
 /// Appends a status line. Continue with [`put_header`] and finish with [`put_body`].
@@ -301,7 +326,7 @@ pub fn put_status(out: &mut Vec<u8>, status: u16) {
     if status == 200 {
         return out.extend_from_slice(b"HTTP/1.1 200 OK\r\n");
     }
-    let _ = write!(out, "HTTP/1.1 {status} {}\r\n", reason(status));
+    let _ = write!(out, "HTTP/1.1 {status} {}\r\n", reason_phrase(status));
 }
 
 pub fn put_header(out: &mut Vec<u8>, name: &str, value: &[u8]) {
@@ -313,20 +338,20 @@ pub fn put_header(out: &mut Vec<u8>, name: &str, value: &[u8]) {
 
 pub fn put_body(out: &mut Vec<u8>, body: &[u8]) {
     out.extend_from_slice(b"Content-Length: ");
-    put_number(out, body.len() as u64);
+    put_decimal(out, body.len() as u64);
     out.extend_from_slice(b"\r\n\r\n");
     out.extend_from_slice(body);
 }
 
 /// Inserts `Connection: close` into the response that begins at `out[start]`.
-pub fn put_close(out: &mut Vec<u8>, start: usize) {
-    if let Some(line) = out[start..].iter().position(|byte| *byte == b'\n') {
-        let at = start + line + 1;
-        out.splice(at..at, *b"Connection: close\r\n");
+pub fn insert_close_header(out: &mut Vec<u8>, start: usize) {
+    if let Some(line_end) = out[start..].iter().position(|byte| *byte == b'\n') {
+        let offset = start + line_end + 1;
+        out.splice(offset..offset, *b"Connection: close\r\n");
     }
 }
 
-fn reason(status: u16) -> &'static str {
+fn reason_phrase(status: u16) -> &'static str {
     match status {
         200 => "OK",
         307 => "Temporary Redirect",
@@ -353,36 +378,36 @@ mod tests {
 
     /// Feeds `stream` to a reader, `step` bytes at a time. Returns the requests and the reader's output.
     fn take(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
-        let (mut requests, mut said, mut out) = (Requests::default(), Vec::new(), Vec::new());
+        let (mut reader, mut parsed_requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
         let (mut start, mut end) = (0, step.min(stream.len()));
         loop {
             let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
-            match requests.take(&mut input, &mut headers, 100, &mut out) {
-                Front::Whole(Request { method, target, body, .. }) => {
-                    said.push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
+            match reader.take(&mut input, &mut headers, 100, &mut out) {
+                ParseResult::Complete(Request { method, target, body, .. }) => {
+                    parsed_requests.push(format!("{method} {target} {}", String::from_utf8_lossy(&body)));
                     start = end - input.len();
                 }
-                Front::Need(bytes) => {
+                ParseResult::Incomplete(bytes) => {
                     assert!(bytes > input.len(), "it has so many");
                     if end == stream.len() {
-                        return (said, out);
+                        return (parsed_requests, out);
                     }
                     end = (end + step).min(stream.len());
                 }
-                Front::Bad(status, _) => {
-                    said.push(status.to_string());
-                    return (said, out);
+                ParseResult::Invalid(status, _) => {
+                    parsed_requests.push(status.to_string());
+                    return (parsed_requests, out);
                 }
             }
         }
     }
 
     #[test]
-    fn escapes_are_decoded_or_refused() {
-        assert_eq!(decoded(b"a%2Fb+c", false).unwrap(), b"a/b+c");
-        assert_eq!(decoded(b"a%2Fb+c", true).unwrap(), b"a/b c");
-        assert!(decoded(b"a%2", false).is_none() && decoded(b"%zz", false).is_none());
-        assert_eq!(decoded(b"%+1", false), None, "a sign is not a digit");
+    fn escapes_are_decoded_or_rejected() {
+        assert_eq!(percent_decode(b"a%2Fb+c", false).unwrap(), b"a/b+c");
+        assert_eq!(percent_decode(b"a%2Fb+c", true).unwrap(), b"a/b c");
+        assert!(percent_decode(b"a%2", false).is_none() && percent_decode(b"%zz", false).is_none());
+        assert_eq!(percent_decode(b"%+1", false), None, "a sign is not a digit");
     }
 
     #[test]
@@ -390,8 +415,12 @@ mod tests {
         let stream = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\nPUT /b HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello\
             PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
-            let (said, out) = take(stream, step);
-            assert_eq!(said, ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "], "cut by {step}");
+            let (parsed_requests, out) = take(stream, step);
+            assert_eq!(
+                parsed_requests,
+                ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "],
+                "cut by {step}"
+            );
             assert!(out.is_empty());
         }
     }
@@ -399,14 +428,14 @@ mod tests {
     #[test]
     fn a_waiting_client_gets_one_100_continue() {
         let stream = b"PUT /b HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nhello";
-        let (said, out) = take(stream, 3);
-        assert_eq!(said, ["PUT /b hello"]);
+        let (parsed_requests, out) = take(stream, 3);
+        assert_eq!(parsed_requests, ["PUT /b hello"]);
         assert_eq!(out, b"HTTP/1.1 100 Continue\r\n\r\n");
         assert!(take(stream, 1000).1.is_empty(), "its body is here already");
     }
 
     #[test]
-    fn ambiguous_framing_is_refused() {
+    fn ambiguous_framing_is_rejected() {
         for (head, status) in [
             ("Content-Length: 5\r\nContent-Length: 6", "400"),
             ("Content-Length: +5", "400"),
@@ -421,24 +450,27 @@ mod tests {
             let stream = format!("PUT / HTTP/1.1\r\n{head}\r\n\r\nhello!");
             assert_eq!(take(stream.as_bytes(), 1000).0, [status], "{head}");
         }
-        let many = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101));
-        let long = format!("GET / HTTP/1.1\r\na: {}", "b".repeat(HEAD_MAX));
-        assert_eq!([many, long].map(|stream| take(stream.as_bytes(), 1000).0), [["431"], ["431"]]);
+        let many_headers = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101));
+        let long_header = format!("GET / HTTP/1.1\r\na: {}", "b".repeat(HEAD_MAX));
+        assert_eq!(
+            [many_headers, long_header].map(|stream| take(stream.as_bytes(), 1000).0),
+            [["431"], ["431"]]
+        );
     }
 
     /// Regression: chunk extensions stay in the input, so a body of 1 MB could occupy 100 MB.
     #[test]
     fn chunk_overhead_is_limited() {
-        let stream = |note: usize| {
-            let chunk = format!("1;{}\r\nx\r\n", "n".repeat(note));
+        let stream = |extension_len: usize| {
+            let chunk = format!("1;{}\r\nx\r\n", "n".repeat(extension_len));
             format!("PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n", chunk.repeat(1000))
         };
-        let take = |note| {
-            let (mut requests, mut out, stream) = (Requests::default(), Vec::new(), stream(note));
+        let status_for = |extension_len| {
+            let (mut reader, mut out, stream) = (RequestReader::default(), Vec::new(), stream(extension_len));
             let mut headers = EMPTY_HEADERS;
-            let front = requests.take(&mut stream.as_bytes(), &mut headers, 1000, &mut out);
-            if let Front::Bad(status, _) = front { status } else { 200 }
+            let result = reader.take(&mut stream.as_bytes(), &mut headers, 1000, &mut out);
+            if let ParseResult::Invalid(status, _) = result { status } else { 200 }
         };
-        assert_eq!([0, 8, 100].map(take), [200, 200, 400]);
+        assert_eq!([0, 8, 100].map(status_for), [200, 200, 400]);
     }
 }

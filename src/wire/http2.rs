@@ -1,11 +1,11 @@
 //! HTTP/2 frames.
 
-use super::Malformed;
+use super::DecodeError;
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub mod frame {
-    pub const HEAD: usize = 9;
+    pub const HEADER_BYTES: usize = 9;
     pub const DATA: u8 = 0;
     pub const HEADERS: u8 = 1;
     pub const RST_STREAM: u8 = 3;
@@ -45,7 +45,7 @@ pub mod error {
 }
 
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
-pub const WINDOW_FIRST: u32 = 65_535;
+pub const INITIAL_WINDOW: u32 = 65_535;
 #[derive(Debug)]
 pub struct Frame<'a> {
     pub kind: u8,
@@ -55,70 +55,72 @@ pub struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    pub fn word(&self, at: usize) -> Result<u32, Malformed> {
-        let bytes = self.body.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(u32::from_be_bytes).ok_or_else(|| Malformed("an HTTP/2 frame is too short".into()))
+    pub fn read_u32(&self, offset: usize) -> Result<u32, DecodeError> {
+        let bytes = self.body.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok());
+        bytes.map(u32::from_be_bytes).ok_or_else(|| DecodeError("an HTTP/2 frame is too short".into()))
     }
 
     /// The body without padding and priority.
-    pub fn content(&self) -> Result<&'a [u8], Malformed> {
-        let broken = || Malformed("an HTTP/2 frame's padding is longer than the frame".into());
+    pub fn content(&self) -> Result<&'a [u8], DecodeError> {
+        let padding_error = || DecodeError("an HTTP/2 frame's padding is longer than the frame".into());
         let mut body = self.body;
         if self.flags & frame::PADDED != 0 {
-            let (&pad, rest) = body.split_first().ok_or_else(broken)?;
-            body = rest.get(..rest.len().checked_sub(pad as usize).ok_or_else(broken)?).ok_or_else(broken)?;
+            let (&pad, rest) = body.split_first().ok_or_else(padding_error)?;
+            body = rest
+                .get(..rest.len().checked_sub(pad as usize).ok_or_else(padding_error)?)
+                .ok_or_else(padding_error)?;
         }
         if self.kind == frame::HEADERS && self.flags & frame::PRIORITY != 0 {
-            body = body.get(5..).ok_or_else(broken)?;
+            body = body.get(5..).ok_or_else(padding_error)?;
         }
         Ok(body)
     }
 }
 
-pub fn take_frame(input: &[u8]) -> Result<Option<Frame<'_>>, Malformed> {
-    let Some((head, rest)) = input.split_first_chunk::<{ frame::HEAD }>() else { return Ok(None) };
-    let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
+pub fn parse_frame(input: &[u8]) -> Result<Option<Frame<'_>>, DecodeError> {
+    let Some((header, rest)) = input.split_first_chunk::<{ frame::HEADER_BYTES }>() else { return Ok(None) };
+    let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
     if length > frame::SIZE_MAX {
-        return Err(Malformed(format!("a frame of {length} bytes: this is not HTTP/2")));
+        return Err(DecodeError(format!("a frame of {length} bytes: this is not HTTP/2")));
     }
-    let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]) & WINDOW_MAX;
+    let stream = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & WINDOW_MAX;
     let body = rest.get(..length);
-    Ok(body.map(|body| Frame { kind: head[3], flags: head[4], stream, body }))
+    Ok(body.map(|body| Frame { kind: header[3], flags: header[4], stream, body }))
 }
 
 /// The header of a frame with `length` bytes of payload.
-pub fn head(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; frame::HEAD] {
-    let [_, a, b, c] = (length as u32).to_be_bytes();
-    let [s, t, u, v] = stream.to_be_bytes();
-    [a, b, c, kind, flags, s, t, u, v]
+pub fn frame_header(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; frame::HEADER_BYTES] {
+    let [_, len0, len1, len2] = (length as u32).to_be_bytes();
+    let [id0, id1, id2, id3] = stream.to_be_bytes();
+    [len0, len1, len2, kind, flags, id0, id1, id2, id3]
 }
 
-pub fn put_head(out: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
-    out.extend_from_slice(&head(length, kind, flags, stream));
+pub fn put_frame_header(out: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
+    out.extend_from_slice(&frame_header(length, kind, flags, stream));
 }
 
 pub fn put_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
-    put_head(out, settings.len() * 6, frame::SETTINGS, 0, 0);
+    put_frame_header(out, settings.len() * 6, frame::SETTINGS, 0, 0);
     for (id, value) in settings {
         out.extend_from_slice(&id.to_be_bytes());
         out.extend_from_slice(&value.to_be_bytes());
     }
 }
 
-pub fn put_window_update(out: &mut Vec<u8>, stream: u32, more: u32) {
-    put_head(out, 4, frame::WINDOW_UPDATE, 0, stream);
-    out.extend_from_slice(&more.to_be_bytes());
+pub fn put_window_update(out: &mut Vec<u8>, stream: u32, increment: u32) {
+    put_frame_header(out, 4, frame::WINDOW_UPDATE, 0, stream);
+    out.extend_from_slice(&increment.to_be_bytes());
 }
 
 pub fn put_reset(out: &mut Vec<u8>, stream: u32, error: u32) {
-    put_head(out, 4, frame::RST_STREAM, 0, stream);
+    put_frame_header(out, 4, frame::RST_STREAM, 0, stream);
     out.extend_from_slice(&error.to_be_bytes());
 }
 
-/// Appends a GOAWAY frame, which states that streams above `newest` were not processed.
-pub fn put_goaway(out: &mut Vec<u8>, newest: u32, error: u32, why: &[u8]) {
-    put_head(out, 8 + why.len(), frame::GOAWAY, 0, 0);
-    out.extend_from_slice(&newest.to_be_bytes());
+/// Appends a GOAWAY frame, which states that streams above `last_stream` were not processed.
+pub fn put_goaway(out: &mut Vec<u8>, last_stream: u32, error: u32, debug_data: &[u8]) {
+    put_frame_header(out, 8 + debug_data.len(), frame::GOAWAY, 0, 0);
+    out.extend_from_slice(&last_stream.to_be_bytes());
     out.extend_from_slice(&error.to_be_bytes());
-    out.extend_from_slice(why);
+    out.extend_from_slice(debug_data);
 }

@@ -10,8 +10,8 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::Malformed;
-use super::protobuf::{self, fields, put_field, put_whole_number, take_varint};
+use super::DecodeError;
+use super::protobuf::{self, fields, put_field, put_number_always, take_varint};
 
 /// A message's schema: its fields, and the first and last field number of its oneof.
 #[derive(Debug)]
@@ -48,21 +48,23 @@ const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIEN
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 
 /// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which one wins.
-pub fn values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
-    serde_json::Deserializer::from_slice(text).into_iter::<Strict>().map(|value| value.map(|value| value.0))
+pub fn parse_values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
+    serde_json::Deserializer::from_slice(text)
+        .into_iter::<StrictValue>()
+        .map(|value| value.map(|value| value.0))
 }
 
-struct Strict(Value);
+struct StrictValue(Value);
 
-impl<'de> Deserialize<'de> for Strict {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Strict, D::Error> {
-        deserializer.deserialize_any(Reader).map(Strict)
+impl<'de> Deserialize<'de> for StrictValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<StrictValue, D::Error> {
+        deserializer.deserialize_any(StrictVisitor).map(StrictValue)
     }
 }
 
-struct Reader;
+struct StrictVisitor;
 
-impl<'de> Visitor<'de> for Reader {
+impl<'de> Visitor<'de> for StrictVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -94,118 +96,118 @@ impl<'de> Visitor<'de> for Reader {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
-        let mut all = Vec::new();
-        while let Some(Strict(one)) = seq.next_element()? {
-            all.push(one);
+        let mut items = Vec::new();
+        while let Some(StrictValue(item)) = seq.next_element()? {
+            items.push(item);
         }
-        Ok(all.into())
+        Ok(items.into())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
-        let mut all = Map::new();
-        while let Some((name, Strict(one))) = map.next_entry::<String, Strict>()? {
-            if all.contains_key(&name) {
+        let mut object = Map::new();
+        while let Some((name, StrictValue(item))) = map.next_entry::<String, StrictValue>()? {
+            if object.contains_key(&name) {
                 return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
-            all.insert(name, one);
+            object.insert(name, item);
         }
-        Ok(all.into())
+        Ok(object.into())
     }
 }
 
-fn bad(field: &Field, value: &Value) -> Malformed {
+fn invalid_value(field: &Field, value: &Value) -> DecodeError {
     let text = value.to_string();
-    Malformed(format!("{} cannot be {}", field.name, text.chars().take(80).collect::<String>()))
+    DecodeError(format!("{} cannot be {}", field.name, text.chars().take(80).collect::<String>()))
 }
 
 /// Converts a JSON object to a protobuf message and appends it. Ignores unknown fields.
-pub fn read(schema: &Message, value: &Value, out: &mut Vec<u8>) -> Result<(), Malformed> {
-    read_within(schema, value, out, DEPTH_MAX)
+pub fn to_protobuf(schema: &Message, value: &Value, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+    encode_message(schema, value, out, DEPTH_MAX)
 }
 
-fn read_within(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), Malformed> {
-    let Value::Object(object) = value else { return Err(Malformed("expected a JSON object".into())) };
+fn encode_message(schema: &Message, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
+    let Value::Object(object) = value else { return Err(DecodeError("expected a JSON object".into())) };
     if depth == 0 {
-        return Err(Malformed("the request is nested too deeply".into()));
+        return Err(DecodeError("the request is nested too deeply".into()));
     }
-    let (mut seen, mut has_one) = (0u64, false);
+    let (mut seen_fields, mut has_oneof) = (0u64, false);
     for (name, value) in object {
-        let Some(at) = schema.0.iter().position(|field| is_name(field.name, name)) else { continue };
-        let field = &schema.0[at];
-        if seen & 1 << at != 0 {
-            return Err(Malformed(format!("duplicate field {name:?}"))); // In its other spelling.
+        let Some(index) = schema.0.iter().position(|field| matches_name(field.name, name)) else { continue };
+        let field = &schema.0[index];
+        if seen_fields & 1 << index != 0 {
+            return Err(DecodeError(format!("duplicate field {name:?}"))); // The field appears in both snake case and camel case.
         }
-        seen |= 1 << at;
-        let is_of_one = (schema.1[0]..=schema.1[1]).contains(&field.number) && !value.is_null();
-        if is_of_one && std::mem::replace(&mut has_one, true) {
-            return Err(Malformed(format!("{name} cannot be set beside another field of the same oneof")));
+        seen_fields |= 1 << index;
+        let is_in_oneof = (schema.1[0]..=schema.1[1]).contains(&field.number) && !value.is_null();
+        if is_in_oneof && std::mem::replace(&mut has_oneof, true) {
+            return Err(DecodeError(format!("{name} cannot be set beside another field of the same oneof")));
         }
         match value {
             Value::Null => {}
-            Value::Array(all) if field.repeated => {
-                all.iter().try_for_each(|one| read_one(field, one, out, depth))?;
+            Value::Array(items) if field.repeated => {
+                items.iter().try_for_each(|item| encode_field(field, item, out, depth))?;
             }
-            one if field.repeated => return Err(bad(field, one)),
-            one => read_one(field, one, out, depth)?,
+            item if field.repeated => return Err(invalid_value(field, item)),
+            item => encode_field(field, item, out, depth)?,
         }
     }
     Ok(())
 }
 
 /// Matches a field name in snake case (`range_end`) or camel case (`rangeEnd`).
-fn is_name(known: &str, said: &str) -> bool {
-    if known == said {
+fn matches_name(field_name: &str, json_name: &str) -> bool {
+    if field_name == json_name {
         return true;
     }
-    let mut said = said.bytes();
-    let mut raise = false;
-    for byte in known.bytes() {
+    let mut json_name = json_name.bytes();
+    let mut capitalize_next = false;
+    for byte in field_name.bytes() {
         if byte == b'_' {
-            raise = true;
+            capitalize_next = true;
             continue;
         }
-        let wanted = if std::mem::take(&mut raise) { byte.to_ascii_uppercase() } else { byte };
-        if said.next() != Some(wanted) {
+        let expected = if std::mem::take(&mut capitalize_next) { byte.to_ascii_uppercase() } else { byte };
+        if json_name.next() != Some(expected) {
             return false;
         }
     }
-    said.next().is_none()
+    json_name.next().is_none()
 }
 
-fn read_one(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), Malformed> {
-    let wrong = || bad(field, value);
+fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
+    let invalid = || invalid_value(field, value);
     // Encode default values too: they matter in repeated fields and oneofs.
-    let mut number = |number: u64| put_whole_number(out, field.number, number);
+    let mut number = |number: u64| put_number_always(out, field.number, number);
     match field.kind {
         Kind::Signed => {
-            let value = unquoted(value).ok_or_else(wrong)?;
-            number(value.as_i64().or_else(|| whole(&value)).ok_or_else(wrong)? as u64);
+            let value = unquote(value).ok_or_else(invalid)?;
+            number(value.as_i64().or_else(|| integral_float(&value)).ok_or_else(invalid)? as u64);
         }
         Kind::Unsigned => {
-            let value = unquoted(value).ok_or_else(wrong)?;
-            let small = || whole(&value).and_then(|number| number.try_into().ok());
-            number(value.as_u64().or_else(small).ok_or_else(wrong)?);
+            let value = unquote(value).ok_or_else(invalid)?;
+            let from_float = || integral_float(&value).and_then(|number| number.try_into().ok());
+            number(value.as_u64().or_else(from_float).ok_or_else(invalid)?);
         }
-        Kind::Bool => number(u64::from(value.as_bool().ok_or_else(wrong)?)),
+        Kind::Bool => number(u64::from(value.as_bool().ok_or_else(invalid)?)),
         Kind::Enum(names) => number(match value {
             // Ignore unknown enum names, like unknown fields.
             Value::String(text) => match names.iter().position(|name| name == text) {
-                Some(at) => at as u64,
+                Some(index) => index as u64,
                 None => return Ok(()),
             },
-            value => value.as_i64().ok_or_else(wrong)? as u64,
+            value => value.as_i64().ok_or_else(invalid)? as u64,
         }),
-        Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(wrong)?.as_bytes()),
+        Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(invalid)?.as_bytes()),
         Kind::Bytes => {
             // Padding must be complete or absent.
             let is_padded = |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
-            let text = value.as_str().filter(is_padded).ok_or_else(wrong)?;
-            let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| wrong())?;
+            let text = value.as_str().filter(is_padded).ok_or_else(invalid)?;
+            let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| invalid())?;
             put_field(out, field.number, &bytes);
         }
         Kind::Message(schema) => {
             let mut inner = Vec::new();
-            read_within(schema, value, &mut inner, depth - 1)?;
+            encode_message(schema, value, &mut inner, depth - 1)?;
             put_field(out, field.number, &inner);
         }
     }
@@ -213,7 +215,7 @@ fn read_one(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Resu
 }
 
 /// Parses the content of a string, so that numbers may be quoted. Returns other values unchanged.
-fn unquoted(value: &Value) -> Option<Cow<'_, Value>> {
+fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
     match value {
         Value::String(text) if text.trim_ascii() != text => None,
         Value::String(text) => Some(Cow::Owned(serde_json::from_str(text).ok()?)),
@@ -222,31 +224,31 @@ fn unquoted(value: &Value) -> Option<Cow<'_, Value>> {
 }
 
 /// Accepts integers written as 1.0 or 1e3.
-fn whole(value: &Value) -> Option<i64> {
+fn integral_float(value: &Value) -> Option<i64> {
     value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 9e15).map(|number| number as i64)
 }
 
 /// Validates a message against its schema. The error texts are those of Go's protobuf library.
-pub fn check(schema: &Message, message: &[u8]) -> Result<(), &'static str> {
-    let mut all = fields(message);
-    for (number, value) in &mut all {
+pub fn validate(schema: &Message, message: &[u8]) -> Result<(), &'static str> {
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
         let field = schema.0.iter().find(|field| u64::from(field.number) == number);
         match (field.map(|field| field.kind), value) {
             (Some(Kind::Text), protobuf::Value::Bytes(text)) if std::str::from_utf8(text).is_err() => {
                 return Err("string field contains invalid UTF-8");
             }
-            (Some(Kind::Message(schema)), protobuf::Value::Bytes(inner)) => check(schema, inner)?,
+            (Some(Kind::Message(schema)), protobuf::Value::Bytes(inner)) => validate(schema, inner)?,
             _ => {}
         }
     }
-    if all.is_sound() { Ok(()) } else { Err(NO_MESSAGE) }
+    if reader.is_valid() { Ok(()) } else { Err(INVALID_WIRE_FORMAT) }
 }
 
 /// Go's error for a malformed message. Go varies the kind of space after the colon between builds.
-pub const NO_MESSAGE: &str = "proto: cannot parse invalid wire-format data";
+pub const INVALID_WIRE_FORMAT: &str = "proto: cannot parse invalid wire-format data";
 
 /// Converts a protobuf message to the text of a JSON object, with its fields in the order of the schema.
-pub fn write(schema: &Message, message: &[u8]) -> String {
+pub fn from_protobuf(schema: &Message, message: &[u8]) -> String {
     let mut out = String::new();
     write_object(schema, message, &mut out);
     out
@@ -268,26 +270,26 @@ fn write_object(schema: &Message, message: &[u8], out: &mut String) {
     out.push('{');
     for field in schema.0 {
         let mut values =
-            fields(message).filter(|(number, _)| *number == u64::from(field.number)).map(|found| found.1);
+            fields(message).filter(|(number, _)| *number == u64::from(field.number)).map(|entry| entry.1);
         let Some(first) = values.next() else { continue };
         out.extend([if out.ends_with('{') { "\"" } else { ",\"" }, field.name, "\":"]);
         if !field.repeated {
-            write_one(field.kind, values.last().unwrap_or(first), out);
+            write_value(field.kind, values.last().unwrap_or(first), out);
             continue;
         }
         out.push('[');
-        let mut item = |value: protobuf::Value<'_>| {
+        let mut write_item = |value: protobuf::Value<'_>| {
             out.push_str(if out.ends_with('[') { "" } else { "," });
-            write_one(field.kind, value, out);
+            write_value(field.kind, value, out);
         };
         for value in std::iter::once(first).chain(values) {
             match (field.kind, value) {
                 (Kind::Signed | Kind::Unsigned | Kind::Enum(_), protobuf::Value::Bytes(mut packed)) => {
                     std::iter::from_fn(|| take_varint(&mut packed))
-                        .map(protobuf::Value::Number)
-                        .for_each(&mut item);
+                        .map(protobuf::Value::Varint)
+                        .for_each(&mut write_item);
                 }
-                _ => item(value),
+                _ => write_item(value),
             }
         }
         out.push(']');
@@ -295,9 +297,9 @@ fn write_object(schema: &Message, message: &[u8], out: &mut String) {
     out.push('}');
 }
 
-fn write_one(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
+fn write_value(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
     let number = value.number();
-    let written = match kind {
+    let result = match kind {
         Kind::Signed => write!(out, "\"{}\"", number as i64),
         Kind::Unsigned => write!(out, "\"{number}\""),
         Kind::Bool => write!(out, "{}", number != 0),
@@ -313,7 +315,7 @@ fn write_one(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
         },
         Kind::Message(schema) => return write_object(schema, value.bytes(), out),
     };
-    written.expect("writing to a string cannot fail");
+    result.expect("writing to a string cannot fail");
 }
 
 /// Declares message schemas, such as `Pair { 1 key bytes, 2 count i64 }`. In `Pair one_of 3 5 { ... }`, fields 3 to 5 form a
@@ -339,7 +341,7 @@ macro_rules! messages {
     };
     (@kind i64) => { $crate::json::Kind::Signed };
     (@kind u64) => { $crate::json::Kind::Unsigned };
-    // A u32 is a plain JSON number, like an enum value without a name.
+    // A u32 maps to a plain JSON number, so it is encoded as an enum without names.
     (@kind u32) => { $crate::json::Kind::Enum(&[]) };
     (@kind bool) => { $crate::json::Kind::Bool };
     (@kind text) => { $crate::json::Kind::Text };
@@ -369,41 +371,41 @@ mod tests {
             "flags": ["B"]
         });
         let mut message = Vec::new();
-        read(&OUTER, &value, &mut message).unwrap();
-        assert_eq!(write(&OUTER, &message).parse::<Value>().unwrap(), value);
+        to_protobuf(&OUTER, &value, &mut message).unwrap();
+        assert_eq!(from_protobuf(&OUTER, &message).parse::<Value>().unwrap(), value);
         let mut camel = Vec::new();
-        let other = json!({
+        let camel_json = json!({
             "header": { "modRevision": -5, "key": "AP9", "kind": "SING" }, "unknown": [1, 2], "more": null
         });
-        read(&OUTER, &other, &mut camel).unwrap();
-        assert_eq!(write(&OUTER, &camel), r#"{"header":{"key":"AP8=","mod_revision":"-5"}}"#);
+        to_protobuf(&OUTER, &camel_json, &mut camel).unwrap();
+        assert_eq!(from_protobuf(&OUTER, &camel), r#"{"header":{"key":"AP8=","mod_revision":"-5"}}"#);
     }
 
     #[test]
-    fn consecutive_values_are_parsed_and_duplicate_fields_are_refused() {
+    fn consecutive_values_are_parsed_and_duplicate_fields_are_rejected() {
         let text = r#"{"a":[1,-2,0.5,null,true,"x"]} {"b":{}}"#;
-        let wanted = [json!({ "a": [1, -2, 0.5, null, true, "x"] }), json!({ "b": {} })];
-        assert_eq!(values(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap(), wanted);
-        let said = values(br#"{"a":{"b":1,"b":1}}"#).next().unwrap().unwrap_err().to_string();
-        assert!(said.starts_with("duplicate field \"b\""), "{said}");
+        let expected = [json!({ "a": [1, -2, 0.5, null, true, "x"] }), json!({ "b": {} })];
+        assert_eq!(parse_values(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap(), expected);
+        let error = parse_values(br#"{"a":{"b":1,"b":1}}"#).next().unwrap().unwrap_err().to_string();
+        assert!(error.starts_with("duplicate field \"b\""), "{error}");
     }
 
     #[test]
     fn malformed_message_bytes_are_an_error() {
-        for (bytes, wanted) in [
+        for (bytes, expected) in [
             (&[0x2a, 1, b'x'][..], Ok(())),
             (&[0x2a, 1, 0xff], Err("string field contains invalid UTF-8")),
-            (&[0x0a, 2, 0x0a, 5], Err(NO_MESSAGE)),
+            (&[0x0a, 2, 0x0a, 5], Err(INVALID_WIRE_FORMAT)),
             (&[0x3a, 2, 0x0a, 5], Ok(())), // An unknown field is not validated.
-            (&[0x0a], Err(NO_MESSAGE)),
+            (&[0x0a], Err(INVALID_WIRE_FORMAT)),
         ] {
-            assert_eq!(check(&OUTER, bytes), wanted, "{bytes:?}");
+            assert_eq!(validate(&OUTER, bytes), expected, "{bytes:?}");
         }
     }
 
     #[test]
     fn schema_mismatches_are_reported() {
-        for (value, word) in [
+        for (value, expected) in [
             (json!({ "id": "x" }), "id"),
             (json!({ "header": { "key": "*" } }), "key"),
             (json!({ "header": { "key": "Yg=" } }), "key"),
@@ -417,8 +419,8 @@ mod tests {
             (json!({ "id": 1, "more": false }), "more cannot be set beside another"),
             (json!({ "header": { "mod_revision": 1, "modRevision": 1 } }), "duplicate field"),
         ] {
-            let said = read(&OUTER, &value, &mut Vec::new()).unwrap_err().0;
-            assert!(said.contains(word), "{said}");
+            let error = to_protobuf(&OUTER, &value, &mut Vec::new()).unwrap_err().0;
+            assert!(error.contains(expected), "{error}");
         }
     }
 

@@ -16,6 +16,7 @@ pub mod filter;
 pub mod gzip;
 pub mod hcl;
 pub mod hpack;
+mod hpack_tables;
 pub mod http1;
 pub mod http2;
 pub mod json;
@@ -24,11 +25,10 @@ pub mod pattern;
 pub mod protobuf;
 pub mod response;
 pub mod server;
-mod tables;
 pub mod tar;
 pub mod websocket;
 
 /// The input violates its protocol or format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Malformed(pub String);
+pub struct DecodeError(pub String);

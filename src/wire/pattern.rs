@@ -1,4 +1,4 @@
-//! Regular expressions from clients: in filters, events and templates of prepared queries.
+//! Client-supplied regular expressions, which occur in filters, events and prepared query templates.
 //!
 //! A short pattern can take seconds to compile, so all patterns go through [`compile`]. It rejects expensive patterns and caches
 //! the results.
@@ -14,16 +14,16 @@ use quorate_base::planted::{self, Bug};
 use regex::{Captures, Error, Regex, RegexBuilder};
 
 /// The maximum length of a pattern, in bytes.
-const TEXT_MAX: usize = 4 << 10;
+const PATTERN_LEN_MAX: usize = 4 << 10;
 
 /// The maximum size of a compiled pattern. This keeps compilation below about 2 ms.
-const SIZE_MAX: usize = 64 << 10;
+const COMPILED_SIZE_MAX: usize = 64 << 10;
 
-/// Each thread caches at least this many patterns, which is more than the catalog's events can hold.
-const KEPT: usize = 800;
+/// The capacity of one generation of a thread's cache. It exceeds the number of patterns in all events that the catalog retains.
+const CACHE_CAPACITY: usize = 800;
 
 /// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.
-const LOOKS: usize = 16 << 10;
+const MATCH_LEN_MAX: usize = 16 << 10;
 
 const TOO_LARGE: &str = "the pattern is too large; shorten it or use fewer repetitions";
 
@@ -31,71 +31,76 @@ const TOO_LARGE: &str = "the pattern is too large; shorten it or use fewer repet
 pub struct Pattern(Arc<Regex>);
 
 /// A compiled pattern or its compile error.
-type Compiled = Result<Pattern, String>;
+type CompileResult = Result<Pattern, String>;
 
+/// An approximate LRU cache with two generations. When `current` is full, it replaces `previous`. A hit in `previous` moves the
+/// entry to `current`.
 #[derive(Default)]
-struct Patterns {
-    newer: BTreeMap<String, Compiled>,
-    older: BTreeMap<String, Compiled>,
-    built: usize,
+struct PatternCache {
+    current: BTreeMap<String, CompileResult>,
+    previous: BTreeMap<String, CompileResult>,
+    compile_count: usize,
 }
 
 thread_local! {
-    static PATTERNS: RefCell<Patterns> = RefCell::default();
+    static PATTERNS: RefCell<PatternCache> = RefCell::default();
 }
 
 /// Compiles a pattern or finds it in the cache. The error text is meant for the client.
-pub fn compile(text: &str) -> Compiled {
+pub fn compile(text: &str) -> CompileResult {
     if planted::is(Bug::UnboundedPatterns) {
-        return Regex::new(text).map(|built| Pattern(built.into())).map_err(|why| why.to_string());
+        return Regex::new(text).map(|regex| Pattern(regex.into())).map_err(|error| error.to_string());
     }
-    if text.len() > TEXT_MAX {
+    if text.len() > PATTERN_LEN_MAX {
         return Err(TOO_LARGE.into());
     }
-    PATTERNS.with_borrow_mut(|all| all.get(text))
+    PATTERNS.with_borrow_mut(|cache| cache.get(text))
 }
 
 /// How many patterns this thread has compiled.
-pub fn built() -> usize {
-    PATTERNS.with_borrow(|all| all.built)
+pub fn compile_count() -> usize {
+    PATTERNS.with_borrow(|cache| cache.compile_count)
 }
 
 impl Pattern {
     pub fn is_match(&self, text: &str) -> bool {
-        self.0.is_match(beginning(text))
+        self.0.is_match(match_prefix(text))
     }
 
     pub fn captures<'a>(&self, text: &'a str) -> Option<Captures<'a>> {
-        self.0.captures(beginning(text))
+        self.0.captures(match_prefix(text))
     }
 }
 
-fn beginning(text: &str) -> &str {
-    &text[..text.floor_char_boundary(LOOKS)]
+fn match_prefix(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MATCH_LEN_MAX)]
 }
 
-impl Patterns {
-    fn get(&mut self, text: &str) -> Compiled {
-        if let Some(known) = self.newer.get(text) {
-            return known.clone();
+impl PatternCache {
+    fn get(&mut self, text: &str) -> CompileResult {
+        if let Some(cached) = self.current.get(text) {
+            return cached.clone();
         }
-        let compiled = self.older.remove(text).unwrap_or_else(|| {
-            self.built += 1;
-            build(text)
+        let compiled = self.previous.remove(text).unwrap_or_else(|| {
+            self.compile_count += 1;
+            compile_uncached(text)
         });
-        if self.newer.len() == KEPT {
-            self.older = take(&mut self.newer);
+        if self.current.len() == CACHE_CAPACITY {
+            self.previous = take(&mut self.current);
         }
-        self.newer.insert(text.into(), compiled.clone());
+        self.current.insert(text.into(), compiled.clone());
         compiled
     }
 }
 
-fn build(text: &str) -> Compiled {
-    let built = RegexBuilder::new(&go::read(text)?).size_limit(SIZE_MAX).dfa_size_limit(SIZE_MAX).build();
-    built.map(|built| Pattern(built.into())).map_err(|why| match why {
+fn compile_uncached(text: &str) -> CompileResult {
+    let regex = RegexBuilder::new(&go::translate(text)?)
+        .size_limit(COMPILED_SIZE_MAX)
+        .dfa_size_limit(COMPILED_SIZE_MAX)
+        .build();
+    regex.map(|regex| Pattern(regex.into())).map_err(|error| match error {
         Error::CompiledTooBig(_) => TOO_LARGE.into(),
-        why => why.to_string(),
+        error => error.to_string(),
     })
 }
 
@@ -105,40 +110,41 @@ mod tests {
 
     #[test]
     fn each_text_is_compiled_once() {
-        let before = built();
+        let count_before = compile_count();
         for _ in 0..3 {
             assert!(compile("^a+$").unwrap().is_match("aa"));
             assert!(compile("(").is_err());
         }
-        assert_eq!(built() - before, 2);
-        for n in 0..KEPT {
+        assert_eq!(compile_count() - count_before, 2);
+        for n in 0..CACHE_CAPACITY {
             compile(&format!("{n}")).unwrap();
         }
-        let before = built();
-        (0..KEPT).for_each(|n| drop(compile(&format!("{n}"))));
-        assert_eq!(built(), before, "so many are kept");
-        for n in 0..2 * KEPT {
+        let count_before = compile_count();
+        (0..CACHE_CAPACITY).for_each(|n| drop(compile(&format!("{n}"))));
+        assert_eq!(compile_count(), count_before, "so many are kept");
+        for n in 0..2 * CACHE_CAPACITY {
             compile(&format!("x{n}")).unwrap();
         }
-        PATTERNS.with_borrow(|all| assert!(all.newer.len() + all.older.len() <= 2 * KEPT));
+        PATTERNS
+            .with_borrow(|cache| assert!(cache.current.len() + cache.previous.len() <= 2 * CACHE_CAPACITY));
     }
 
     #[test]
-    fn oversized_patterns_are_refused() {
-        let long = "a".repeat(TEXT_MAX + 1);
-        for text in ["(a{100}){100}", r"\pL{100}", "((((a{9}){9}){9}){9}){9}", &long] {
+    fn oversized_patterns_are_rejected() {
+        let long_pattern = "a".repeat(PATTERN_LEN_MAX + 1);
+        for text in ["(a{100}){100}", r"\pL{100}", "((((a{9}){9}){9}){9}){9}", &long_pattern] {
             assert_eq!(compile(text).unwrap_err(), TOO_LARGE, "{text:.80}");
         }
         let names = (0..40).map(|n| format!("db-{n}.example")).collect::<Vec<_>>().join("|");
-        // The first two took seconds with Unicode classes.
+        // The first two patterns took seconds to compile with Unicode classes.
         for text in [r"\w{200}", r"[\w-]{120}", "^geo-db-(.*?)-([^-]+?)$", "^[^-]{1,60}$", &names] {
-            compile(text).unwrap_or_else(|why| panic!("{text}: {why}"));
+            compile(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         }
     }
 
     #[test]
     fn only_the_start_of_a_long_text_is_matched() {
-        let text = "ä".repeat(LOOKS);
+        let text = "ä".repeat(MATCH_LEN_MAX);
         assert!(compile("^ä+$").unwrap().is_match(&text));
         assert!(!compile("b").unwrap().is_match(&(text + "b")));
     }

@@ -3,7 +3,7 @@
 /// A field's value, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
-    Number(u64),
+    Varint(u64),
     /// A fixed-width number of 32 or 64 bits.
     Fixed(u64),
     Bytes(&'a [u8]),
@@ -12,7 +12,7 @@ pub enum Value<'a> {
 impl<'a> Value<'a> {
     /// The varint, or 0 for another wire type.
     pub fn number(self) -> u64 {
-        if let Value::Number(number) = self { number } else { 0 }
+        if let Value::Varint(number) = self { number } else { 0 }
     }
 
     /// The string, bytes or nested message. Empty for another wire type.
@@ -25,36 +25,36 @@ impl<'a> Value<'a> {
 #[derive(Clone, Debug)]
 pub struct Fields<'a> {
     rest: &'a [u8],
-    is_broken: bool,
+    is_malformed: bool,
 }
 
 pub fn fields(message: &[u8]) -> Fields<'_> {
-    Fields { rest: message, is_broken: false }
+    Fields { rest: message, is_malformed: false }
 }
 
 impl<'a> Fields<'a> {
     /// Whether all input read so far was well-formed.
-    pub fn is_sound(&self) -> bool {
-        !self.is_broken
+    pub fn is_valid(&self) -> bool {
+        !self.is_malformed
     }
 
-    fn take(&mut self) -> Option<(u64, Value<'a>)> {
+    fn take_field(&mut self) -> Option<(u64, Value<'a>)> {
         let key = take_varint(&mut self.rest)?;
-        let mut fixed = |width: usize| {
+        let mut take_fixed = |width: usize| {
             let (bytes, rest) = self.rest.split_at_checked(width)?;
             self.rest = rest;
             Some(bytes)
         };
         let value = match key & 7 {
-            0 => Value::Number(take_varint(&mut self.rest)?),
-            1 => Value::Fixed(u64::from_le_bytes(fixed(8)?.try_into().ok()?)),
+            0 => Value::Varint(take_varint(&mut self.rest)?),
+            1 => Value::Fixed(u64::from_le_bytes(take_fixed(8)?.try_into().ok()?)),
             2 => {
                 let length = usize::try_from(take_varint(&mut self.rest)?).ok()?;
                 let (bytes, rest) = self.rest.split_at_checked(length)?;
                 self.rest = rest;
                 Value::Bytes(bytes)
             }
-            5 => Value::Fixed(u64::from(u32::from_le_bytes(fixed(4)?.try_into().ok()?))),
+            5 => Value::Fixed(u64::from(u32::from_le_bytes(take_fixed(4)?.try_into().ok()?))),
             _ => return None,
         };
         (key >> 3 > 0).then_some((key >> 3, value))
@@ -65,12 +65,12 @@ impl<'a> Iterator for Fields<'a> {
     type Item = (u64, Value<'a>);
 
     fn next(&mut self) -> Option<(u64, Value<'a>)> {
-        if self.rest.is_empty() || self.is_broken {
+        if self.rest.is_empty() || self.is_malformed {
             return None;
         }
-        let found = self.take();
-        self.is_broken = found.is_none();
-        found
+        let field = self.take_field();
+        self.is_malformed = field.is_none();
+        field
     }
 }
 
@@ -101,11 +101,11 @@ pub fn varint_len(number: u64) -> usize {
 }
 
 /// Wire types.
-const NUMBER: u64 = 0;
-const BYTES: u64 = 2;
+const WIRE_VARINT: u64 = 0;
+const WIRE_LEN: u64 = 2;
 
-fn put_tag(out: &mut Vec<u8>, number: u8, kind: u64) {
-    put_varint(out, u64::from(number) << 3 | kind);
+fn put_tag(out: &mut Vec<u8>, field: u8, wire_type: u64) {
+    put_varint(out, u64::from(field) << 3 | wire_type);
 }
 
 /// The number of bytes that [`put_bytes`] appends for a field number below 16.
@@ -119,35 +119,35 @@ pub fn number_len(number: u64) -> usize {
 }
 
 /// Appends a length-delimited field, even if it is empty.
-pub fn put_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
-    put_tag(out, number, BYTES);
+pub fn put_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+    put_tag(out, field, WIRE_LEN);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Appends a length-delimited field, unless it is empty.
-pub fn put_bytes(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
+pub fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
-        put_field(out, number, bytes);
+        put_field(out, field, bytes);
     }
 }
 
 /// Appends a varint field, unless it is 0.
-pub fn put_number(out: &mut Vec<u8>, number: u8, value: u64) {
+pub fn put_number(out: &mut Vec<u8>, field: u8, value: u64) {
     if value != 0 {
-        put_whole_number(out, number, value);
+        put_number_always(out, field, value);
     }
 }
 
 /// Appends a varint field, even if it is 0.
-pub fn put_whole_number(out: &mut Vec<u8>, number: u8, value: u64) {
-    put_tag(out, number, NUMBER);
+pub fn put_number_always(out: &mut Vec<u8>, field: u8, value: u64) {
+    put_tag(out, field, WIRE_VARINT);
     put_varint(out, value);
 }
 
 /// Appends a nested message, whose fields `write` appends.
-pub fn put_message(out: &mut Vec<u8>, number: u8, write: impl FnOnce(&mut Vec<u8>)) {
-    put_tag(out, number, BYTES);
+pub fn put_message(out: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>)) {
+    put_tag(out, field, WIRE_LEN);
     out.push(0);
     let start = out.len();
     write(out);
@@ -157,29 +157,29 @@ pub fn put_message(out: &mut Vec<u8>, number: u8, write: impl FnOnce(&mut Vec<u8
         return;
     }
     // The length needs more than the one reserved byte.
-    let more = varint_len(length as u64) - 1;
-    out.resize(out.len() + more, 0);
-    out.copy_within(start..start + length, start + more);
+    let extra_bytes = varint_len(length as u64) - 1;
+    out.resize(out.len() + extra_bytes, 0);
+    out.copy_within(start..start + length, start + extra_bytes);
     let mut rest = length;
-    for byte in &mut out[start - 1..start + more] {
+    for byte in &mut out[start - 1..start + extra_bytes] {
         *byte = rest as u8 | 0x80;
         rest >>= 7;
     }
-    out[start - 1 + more] &= 0x7f;
+    out[start - 1 + extra_bytes] &= 0x7f;
 }
 
 /// The first length-delimited field with this number, or an empty slice.
-pub fn within(message: &[u8], wanted: u64) -> &[u8] {
-    let found = fields(message).find_map(|(field, value)| match value {
-        Value::Bytes(bytes) if field == wanted => Some(bytes),
+pub fn bytes_field(message: &[u8], field_number: u64) -> &[u8] {
+    let bytes = fields(message).find_map(|(field, value)| match value {
+        Value::Bytes(bytes) if field == field_number => Some(bytes),
         _ => None,
     });
-    found.unwrap_or_default()
+    bytes.unwrap_or_default()
 }
 
 /// The varint in the first field with this number, or 0.
-pub fn number_in(message: &[u8], wanted: u64) -> u64 {
-    fields(message).find(|(field, _)| *field == wanted).map_or(0, |(_, value)| value.number())
+pub fn number_in(message: &[u8], field_number: u64) -> u64 {
+    fields(message).find(|(field, _)| *field == field_number).map_or(0, |(_, value)| value.number())
 }
 
 #[cfg(test)]
@@ -196,16 +196,17 @@ mod tests {
             put_number(&mut out, 3, 0);
             put_bytes(&mut out, 4, b"");
             put_bytes(&mut out, 5, b"end");
-            let mut plain = vec![1 << 3];
-            put_varint(&mut plain, u64::MAX);
-            put_field(&mut plain, 2, &inner);
-            put_field(&mut plain, 5, b"end");
-            assert!(out == plain, "a message of {length} bytes is written like bytes");
-            let mut all = fields(&out);
-            let found: Vec<_> = all.by_ref().collect();
-            assert!(all.is_sound());
-            let wanted = [(1, Value::Number(u64::MAX)), (2, Value::Bytes(&inner)), (5, Value::Bytes(b"end"))];
-            assert!(found == wanted);
+            let mut expected_bytes = vec![1 << 3];
+            put_varint(&mut expected_bytes, u64::MAX);
+            put_field(&mut expected_bytes, 2, &inner);
+            put_field(&mut expected_bytes, 5, b"end");
+            assert!(out == expected_bytes, "a message of {length} bytes is written like bytes");
+            let mut reader = fields(&out);
+            let decoded: Vec<_> = reader.by_ref().collect();
+            assert!(reader.is_valid());
+            let expected =
+                [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&inner)), (5, Value::Bytes(b"end"))];
+            assert!(decoded == expected);
         }
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {
             let mut out = Vec::new();
@@ -218,9 +219,9 @@ mod tests {
     fn malformed_messages_are_an_error() {
         let fixed = [0x09, 1, 0, 0, 0, 0, 0, 0, 0, 0x15, 2, 0, 0, 0];
         assert_eq!(fields(&fixed).collect::<Vec<_>>(), [(1, Value::Fixed(1)), (2, Value::Fixed(2))]);
-        for bad in [&[0x0a, 5, 1][..], &[0x08], &[0x0b], &[0x00, 1], &[0x08, 0xff, 0xff]] {
-            let mut all = fields(bad);
-            assert!(all.by_ref().count() == 0 && !all.is_sound(), "{bad:?}");
+        for input in [&[0x0a, 5, 1][..], &[0x08], &[0x0b], &[0x00, 1], &[0x08, 0xff, 0xff]] {
+            let mut reader = fields(input);
+            assert!(reader.by_ref().count() == 0 && !reader.is_valid(), "{input:?}");
         }
     }
 }

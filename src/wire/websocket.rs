@@ -2,11 +2,11 @@
 
 use base64::Engine;
 
-use super::Malformed;
+use super::DecodeError;
 
 /// Opcodes.
 mod op {
-    pub const MORE: u8 = 0;
+    pub const CONTINUATION: u8 = 0;
     pub const TEXT: u8 = 1;
     pub const BINARY: u8 = 2;
     pub const CLOSE: u8 = 8;
@@ -21,7 +21,7 @@ const MASKED: u8 = 0x80;
 const CONTROL_MAX: usize = 125;
 
 /// The status codes of a close frame.
-pub mod reason {
+pub mod close_code {
     pub const NORMAL: u16 = 1000;
     pub const PROTOCOL: u16 = 1002;
     pub const TOO_BIG: u16 = 1009;
@@ -29,9 +29,9 @@ pub mod reason {
 
 /// The result of reading one message.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum ReadResult {
     /// The next frame is incomplete and needs at least this many bytes of input.
-    Need(usize),
+    Incomplete(usize),
     Message(Vec<u8>),
     /// The client has sent a close frame, and the reply has been written.
     Close,
@@ -39,88 +39,95 @@ pub enum Heard {
 
 /// The reader of one connection. A message may span several frames, with pings between them.
 #[derive(Debug, Default)]
-pub struct Socket {
+pub struct MessageReader {
     message: Option<Vec<u8>>,
 }
 
-impl Socket {
+impl MessageReader {
     /// The bytes held for an incomplete message.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.message.as_ref().map_or(0, Vec::capacity)
     }
 
     /// Consumes frames until a message of at most `max` bytes is complete. Writes pongs and close frames to `out`, including the
     /// close frame for a protocol error.
-    pub fn next(&mut self, input: &mut &[u8], out: &mut Vec<u8>, max: usize) -> Result<Heard, Malformed> {
-        loop {
-            let heard = self.take(input, out, max).map_err(|(code, why)| {
-                put_close(out, code, why.as_bytes());
-                Malformed(why.into())
-            })?;
-            if let Some(heard) = heard {
-                return Ok(heard);
-            }
-        }
-    }
-
-    fn take(
+    pub fn next_message(
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
         max: usize,
-    ) -> Result<Option<Heard>, (u16, &'static str)> {
-        let wrong = |why| Err((reason::PROTOCOL, why));
+    ) -> Result<ReadResult, DecodeError> {
+        loop {
+            let result = self.take_frame(input, out, max).map_err(|(code, reason)| {
+                put_close(out, code, reason.as_bytes());
+                DecodeError(reason.into())
+            })?;
+            if let Some(result) = result {
+                return Ok(result);
+            }
+        }
+    }
+
+    fn take_frame(
+        &mut self,
+        input: &mut &[u8],
+        out: &mut Vec<u8>,
+        max: usize,
+    ) -> Result<Option<ReadResult>, (u16, &'static str)> {
+        let protocol_error = |reason| Err((close_code::PROTOCOL, reason));
         let Some((&[first, second], rest)) = input.split_first_chunk::<2>() else {
-            return Ok(Some(Heard::Need(2)));
+            return Ok(Some(ReadResult::Incomplete(2)));
         };
-        let (kind, fin, length) = (first & 0xf, first & FIN != 0, usize::from(second & !MASKED));
+        let (opcode, fin, length) = (first & 0xf, first & FIN != 0, usize::from(second & !MASKED));
         if first & 0x70 != 0 {
-            return wrong("reserved bits are set");
+            return protocol_error("reserved bits are set");
         }
         if second & MASKED == 0 {
-            return wrong("client frames must be masked");
+            return protocol_error("client frames must be masked");
         }
-        if kind >= op::CLOSE && (!fin || length > CONTROL_MAX) {
-            return wrong("a control frame is fragmented or exceeds 125 bytes");
+        if opcode >= op::CLOSE && (!fin || length > CONTROL_MAX) {
+            return protocol_error("a control frame is fragmented or exceeds 125 bytes");
         }
-        let wide = if length == 126 { 2 } else { 8 * usize::from(length == 127) };
-        let Some((words, rest)) = rest.split_at_checked(wide) else { return Ok(Some(Heard::Need(2 + wide))) };
-        let length = match wide {
-            0 => length as u64,
-            _ => words.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
+        let extended_len = if length == 126 { 2 } else { 8 * usize::from(length == 127) };
+        let Some((length_bytes, rest)) = rest.split_at_checked(extended_len) else {
+            return Ok(Some(ReadResult::Incomplete(2 + extended_len)));
         };
-        let before = self.message.as_ref().map_or(0, Vec::len);
-        if length > (max - before) as u64 {
-            return Err((reason::TOO_BIG, "the message is too long"));
+        let length = match extended_len {
+            0 => length as u64,
+            _ => length_bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)),
+        };
+        let buffered_len = self.message.as_ref().map_or(0, Vec::len);
+        if length > (max - buffered_len) as u64 {
+            return Err((close_code::TOO_BIG, "the message is too long"));
         }
-        let (length, head) = (length as usize, 2 + wide + 4);
+        let (length, header_len) = (length as usize, 2 + extended_len + 4);
         let Some((body, rest)) = rest.split_at_checked(4 + length) else {
-            return Ok(Some(Heard::Need(head + length)));
+            return Ok(Some(ReadResult::Incomplete(header_len + length)));
         };
         let (mask, body) = body.split_at(4);
         let body = body.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);
         *input = rest;
-        match (kind, &mut self.message) {
+        match (opcode, &mut self.message) {
             (op::TEXT | op::BINARY, None) => self.message = Some(body.collect()),
-            (op::MORE, Some(message)) => message.extend(body),
+            (op::CONTINUATION, Some(message)) => message.extend(body),
             (op::PING, _) => {
-                put(out, op::PONG, &body.collect::<Vec<u8>>());
+                put_frame(out, op::PONG, &body.collect::<Vec<u8>>());
                 return Ok(None);
             }
             (op::PONG, _) => return Ok(None),
             (op::CLOSE, _) => {
-                let said: Vec<u8> = body.take(2).collect();
-                put(out, op::CLOSE, &said);
-                return Ok(Some(Heard::Close));
+                let status_code: Vec<u8> = body.take(2).collect();
+                put_frame(out, op::CLOSE, &status_code);
+                return Ok(Some(ReadResult::Close));
             }
-            _ => return wrong("unexpected opcode"),
+            _ => return protocol_error("unexpected opcode"),
         }
-        Ok(if fin { self.message.take().map(Heard::Message) } else { None })
+        Ok(if fin { self.message.take().map(ReadResult::Message) } else { None })
     }
 }
 
-fn put(out: &mut Vec<u8>, kind: u8, body: &[u8]) {
-    out.push(FIN | kind);
+fn put_frame(out: &mut Vec<u8>, opcode: u8, body: &[u8]) {
+    out.push(FIN | opcode);
     match body.len() {
         length @ ..126 => out.push(length as u8),
         length @ ..65_536 => {
@@ -136,24 +143,24 @@ fn put(out: &mut Vec<u8>, kind: u8, body: &[u8]) {
 }
 
 pub fn put_text(out: &mut Vec<u8>, text: &[u8]) {
-    put(out, op::TEXT, text);
+    put_frame(out, op::TEXT, text);
 }
 
 /// Writes one part of a text message.
 pub fn put_fragment(out: &mut Vec<u8>, text: &[u8], is_first: bool, is_last: bool) {
     let start = out.len();
-    put(out, if is_first { op::TEXT } else { op::MORE }, text);
+    put_frame(out, if is_first { op::TEXT } else { op::CONTINUATION }, text);
     if !is_last {
         out[start] &= !FIN;
     }
 }
 
-pub fn put_close(out: &mut Vec<u8>, code: u16, why: &[u8]) {
-    put(out, op::CLOSE, &[&code.to_be_bytes(), why].concat());
+pub fn put_close(out: &mut Vec<u8>, code: u16, reason: &[u8]) {
+    put_frame(out, op::CLOSE, &[&code.to_be_bytes(), reason].concat());
 }
 
 /// Computes `Sec-WebSocket-Accept` from the client's `Sec-WebSocket-Key`.
-pub fn accept(key: &[u8]) -> String {
+pub fn accept_key(key: &[u8]) -> String {
     let text = [key, b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"].concat();
     let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &text);
     base64::engine::general_purpose::STANDARD.encode(hash)
@@ -163,61 +170,65 @@ pub fn accept(key: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    const MAX: usize = 70_000;
+    const MESSAGE_MAX: usize = 70_000;
 
-    /// A client's frame.
+    /// Encodes a masked client frame. `first` is the byte with the FIN bit and the opcode.
     fn frame(first: u8, body: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        put(&mut out, 0, body);
+        put_frame(&mut out, 0, body);
         out[0] = first;
         out[1] |= MASKED;
-        let head = out.len() - body.len();
-        out.splice(head..head, *b"mask");
-        out[head + 4..].iter_mut().zip(b"mask".iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
+        let header_len = out.len() - body.len();
+        out.splice(header_len..header_len, *b"mask");
+        out[header_len + 4..].iter_mut().zip(b"mask".iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
         out
     }
 
     #[test]
     fn a_message_comes_in_frames_of_any_length_with_pings_between() {
-        let long = vec![b'x'; 66_000];
-        let parts = [frame(1, b"a "), frame(0x89, b"hi"), frame(0, &long[..300]), frame(0x80, &long[300..])];
+        let payload = vec![b'x'; 66_000];
+        let parts =
+            [frame(1, b"a "), frame(0x89, b"hi"), frame(0, &payload[..300]), frame(0x80, &payload[300..])];
         let stream = parts.concat();
-        let (mut socket, mut out) = (Socket::default(), Vec::new());
+        let (mut reader, mut out) = (MessageReader::default(), Vec::new());
         let mut input = &stream[..];
-        let heard = socket.next(&mut input, &mut out, MAX).unwrap();
-        assert!(heard == Heard::Message([b"a ", &long[..]].concat()) && input.is_empty());
+        let result = reader.next_message(&mut input, &mut out, MESSAGE_MAX).unwrap();
+        assert!(result == ReadResult::Message([b"a ", &payload[..]].concat()) && input.is_empty());
         assert_eq!(out, [0x8a, 2, b'h', b'i']);
         for end in 0..stream.len().min(400) {
-            let (mut socket, mut rest) = (Socket::default(), &stream[..end]);
-            let heard = socket.next(&mut rest, &mut Vec::new(), MAX).unwrap();
-            assert!(matches!(heard, Heard::Need(more) if more > rest.len()), "{end}: {heard:?}");
+            let (mut reader, mut rest) = (MessageReader::default(), &stream[..end]);
+            let result = reader.next_message(&mut rest, &mut Vec::new(), MESSAGE_MAX).unwrap();
+            assert!(
+                matches!(result, ReadResult::Incomplete(needed) if needed > rest.len()),
+                "{end}: {result:?}"
+            );
         }
     }
 
     #[test]
     fn invalid_client_frames_close_the_connection() {
-        let mut bare = frame(0x81, b"x");
-        bare[1] &= !MASKED;
-        let endless = [&[0x81, 0xff][..], &[0xff; 8]].concat();
+        let mut unmasked = frame(0x81, b"x");
+        unmasked[1] &= !MASKED;
+        let oversized = [&[0x81, 0xff][..], &[0xff; 8]].concat();
         for (bytes, code) in [
-            (bare, reason::PROTOCOL),
-            (frame(0xc1, b"x"), reason::PROTOCOL),
-            (frame(0x80, b"x"), reason::PROTOCOL),
-            (frame(0x09, b"x"), reason::PROTOCOL),
-            (frame(0x83, b"x"), reason::PROTOCOL),
-            ([frame(1, b"x"), frame(1, b"x")].concat(), reason::PROTOCOL),
-            (endless, reason::TOO_BIG),
-            ([frame(1, &[0; 40_000]), frame(0, &[0; 40_000])].concat(), reason::TOO_BIG),
+            (unmasked, close_code::PROTOCOL),
+            (frame(0xc1, b"x"), close_code::PROTOCOL),
+            (frame(0x80, b"x"), close_code::PROTOCOL),
+            (frame(0x09, b"x"), close_code::PROTOCOL),
+            (frame(0x83, b"x"), close_code::PROTOCOL),
+            ([frame(1, b"x"), frame(1, b"x")].concat(), close_code::PROTOCOL),
+            (oversized, close_code::TOO_BIG),
+            ([frame(1, &[0; 40_000]), frame(0, &[0; 40_000])].concat(), close_code::TOO_BIG),
         ] {
             let mut out = Vec::new();
-            assert!(Socket::default().next(&mut &bytes[..], &mut out, MAX).is_err());
+            assert!(MessageReader::default().next_message(&mut &bytes[..], &mut out, MESSAGE_MAX).is_err());
             assert_eq!((out[0], &out[2..4]), (0x88, &code.to_be_bytes()[..]));
         }
     }
 
-    /// The example of section 1.3.
+    /// The example from RFC 6455, section 1.3.
     #[test]
     fn the_handshake_follows_the_standard() {
-        assert_eq!(accept(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        assert_eq!(accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

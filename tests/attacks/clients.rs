@@ -1,11 +1,11 @@
-//! Encoders of requests, and the clients that wait for their responses.
+//! Request encoders and blocking clients.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use quorate_realms::tree::jute::Write as _;
-use quorate_wire::client::{Grpc, Heard};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::protobuf::put_bytes;
 
 pub const PUT: &str = "/etcdserverpb.KV/Put";
@@ -16,30 +16,30 @@ pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 /// The secret of Consul's management token.
 pub const SECRET: &str = "5d1c2f0e-7b1a-4c55-9f3e-0a6b8c4d2e10";
 
-fn connect(at: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect(at).unwrap();
+fn connect(addr: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(addr).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     stream.set_nodelay(true).unwrap();
     stream
 }
 
 /// A protocol buffer with the fields 1 and 2.
-pub fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
+pub fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
     let mut message = Vec::new();
     put_bytes(&mut message, 1, first);
     put_bytes(&mut message, 2, second);
     message
 }
 
-pub fn http(request: &str, token: &str, body: &str) -> Vec<u8> {
+pub fn http_request(request: &str, token: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n{body}").into()
 }
 
 /// Sends a request with the management token. Returns whether it succeeded.
-pub fn consul(at: SocketAddr, request: &str, body: &str) -> bool {
-    let (mut stream, mut status) = (connect(at), [0; 12]);
-    stream.write_all(&http(request, SECRET, body)).unwrap();
+pub fn consul_call(addr: SocketAddr, request: &str, body: &str) -> bool {
+    let (mut stream, mut status) = (connect(addr), [0; 12]);
+    stream.write_all(&http_request(request, SECRET, body)).unwrap();
     stream.read_exact(&mut status).unwrap();
     status.ends_with(b"200")
 }
@@ -63,16 +63,16 @@ pub fn multi(parts: impl IntoIterator<Item = (i32, Vec<u8>)>) -> Vec<u8> {
     out
 }
 
-pub struct Etcd {
+pub struct EtcdClient {
     stream: TcpStream,
-    pub grpc: Grpc,
+    pub grpc: GrpcClient,
 }
 
-impl Etcd {
-    pub fn connect(at: SocketAddr) -> Etcd {
-        let (mut stream, mut grpc) = (connect(at), Grpc::default());
+impl EtcdClient {
+    pub fn connect(addr: SocketAddr) -> EtcdClient {
+        let (mut stream, mut grpc) = (connect(addr), GrpcClient::default());
         stream.write_all(&grpc.connect()).unwrap();
-        Etcd { stream, grpc }
+        EtcdClient { stream, grpc }
     }
 
     /// Returns the response or the text of the error. Panics if the connection ends.
@@ -83,11 +83,11 @@ impl Etcd {
             self.stream.write_all(&std::mem::take(&mut out)).unwrap();
             let count = self.stream.read(&mut buffer).unwrap();
             assert!(count > 0, "the node has disconnected the well-behaved client");
-            for heard in self.grpc.hear(&buffer[..count], &mut out).unwrap() {
-                match heard {
-                    Heard::Message(_, message) => response = message,
-                    Heard::Ended(_, 0, _) => return Ok(response),
-                    Heard::Ended(_, _, text) => return Err(text),
+            for event in self.grpc.receive(&buffer[..count], &mut out).unwrap() {
+                match event {
+                    GrpcEvent::Message(_, message) => response = message,
+                    GrpcEvent::Ended(_, 0, _) => return Ok(response),
+                    GrpcEvent::Ended(_, _, text) => return Err(text),
                     _ => {}
                 }
             }

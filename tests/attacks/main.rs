@@ -1,8 +1,8 @@
 //! The known attacks on memory and CPU, all at once, against the leader of three nodes with `--memory 256M`.
 //!
-//! Authentication and ACLs are on, and an attack has a token only if it needs one. A well-behaved etcd client at the attackers'
-//! address writes and reads meanwhile. The ordinary test checks the memory. The full one also checks that client's latency, so it
-//! needs an optimised server and a quiet machine. Both print one line of JSON.
+//! Authentication and ACLs are enabled, and an attack has a token only if it needs one. Meanwhile, a well-behaved etcd client
+//! writes and reads from the attackers' address. The default test checks memory use. The ignored test also checks that client's
+//! latency, so it needs an optimised server and an idle machine. Both print one line of JSON.
 //!
 //! ```sh
 //! QUORATE_PROGRAM=target/dist/quorate cargo test --test attacks -- --ignored --nocapture
@@ -21,14 +21,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clients::{Etcd, LOGIN, PUT, RANGE, SECRET, USER_ADD, consul, multi, pair, record};
+use clients::{EtcdClient, LOGIN, PUT, RANGE, SECRET, USER_ADD, consul_call, encode_pair, multi, record};
 use quorate_realms::tree::acl::OPEN;
 use quorate_realms::tree::ops::op;
 use quorate_wire::protobuf;
 use serde_json::{Value, json};
 use support::cluster::{Cluster, QUORATE, get};
-use support::keeper::Keeper;
-use support::{setting, within};
+use support::zk_client::ZkClient;
+use support::{env_or, poll_until};
 
 const PEAK_MAX_KIB: u64 = 320 << 10;
 const VALUE_BYTES: usize = 500_000;
@@ -47,7 +47,7 @@ fn all_attacks_at_once_do_not_delay_a_well_behaved_client() {
 }
 
 fn start(name: &str, program: &Path) -> Cluster {
-    let cluster = Cluster::start_by(name, program);
+    let cluster = Cluster::start_with_binary(name, program);
     let secret = cluster.dir.join("consul-token");
     std::fs::write(&secret, SECRET).unwrap();
     cluster.kill(&[1, 2, 3]);
@@ -64,67 +64,67 @@ fn start(name: &str, program: &Path) -> Cluster {
 
 fn run(program: &str, keys: usize, seconds: u64) -> Value {
     let mut cluster = start(&format!("attacks-{keys}"), Path::new(program));
-    let (seconds, values_mib) = (setting("QUORATE_SECONDS", seconds), setting("QUORATE_VALUES_MIB", 20));
+    let (seconds, values_mib) = (env_or("QUORATE_SECONDS", seconds), env_or("QUORATE_VALUES_MIB", 20));
     let leader = cluster.node(cluster.leader());
     let doors = BTreeMap::from(["etcd", "consul", "zk"].map(|door| (door, cluster.address(leader.id, door))));
     fill_consul(doors["consul"], keys);
     fill_zookeeper(doors["zk"], keys / 2);
     let mut client = fill_etcd(doors["etcd"], values_mib as usize);
-    let (mut attacks, only) =
+    let (mut attacks, name_filter) =
         (attacks::all(&client.grpc.token), std::env::var("QUORATE_CASE").unwrap_or_default());
-    attacks.retain(|attack| attack.name.contains(&only));
+    attacks.retain(|attack| attack.name.contains(&name_filter));
 
-    cluster.doing("attacking");
+    cluster.set_step("attacking");
     let peaks = || cluster.nodes().iter().map(|node| node.memory_kib("VmHWM")).collect::<Vec<_>>();
-    let (before, until) = (peaks(), Instant::now() + Duration::from_secs(seconds));
+    let (peaks_before, deadline) = (peaks(), Instant::now() + Duration::from_secs(seconds));
     let report = std::thread::scope(|scope| {
-        let running = attacks.iter().map(|attack| {
+        let threads = attacks.iter().map(|attack| {
             scope.spawn(|| {
-                let (connections, bytes) = attack.run(doors[attack.door], until);
+                let (connections, bytes) = attack.run(doors[attack.door], deadline);
                 json!({"name": attack.name, "connections": connections, "bytes": bytes})
             })
         });
-        let running: Vec<_> = running.collect();
-        let metrics = scope.spawn(|| highest_metrics(leader.admin, until));
+        let threads: Vec<_> = threads.collect();
+        let metrics = scope.spawn(|| highest_metrics(leader.admin, deadline));
         json!({
             "seconds": seconds, "keys": keys, "values_mib": values_mib, "attacked": leader.id,
-            "client": behave(&mut client, until),
-            "attacks": running.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>(),
+            "client": measure_latency(&mut client, deadline),
+            "attacks": threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>(),
             "highest_metrics": metrics.join().unwrap(),
-            "vm_hwm_kib_before": before,
+            "vm_hwm_kib_before": peaks_before,
             "vm_hwm_kib": peaks(),
         })
     });
     println!("{report}");
-    within(Duration::from_secs(60), || client.call(PUT, &pair(b"good", b"")).ok())
+    poll_until(Duration::from_secs(60), || client.call(PUT, &encode_pair(b"good", b"")).ok())
         .expect("the node still serves");
     assert!(peaks().iter().all(|kib| *kib < PEAK_MAX_KIB), "the nodes took {:?} KiB", peaks());
     report
 }
 
-/// Alternates puts and linearizable reads. A latency counts from when its request was due, so a stall counts for all that it delays.
-fn behave(client: &mut Etcd, until: Instant) -> Value {
-    let (mut due, mut all, mut errors) = (Instant::now(), Vec::new(), Vec::new());
-    while Instant::now() < until {
-        std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        let (path, value) = if all.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
-        errors.extend(client.call(path, &pair(b"good", value)).err());
-        all.push(due.elapsed().as_micros() as u64);
-        due += Duration::from_millis(47); // No attack has this period.
+/// Alternates puts and linearizable reads. Latency is measured from each request's scheduled time, to avoid coordinated omission.
+fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
+    let (mut due_at, mut latencies, mut errors) = (Instant::now(), Vec::new(), Vec::new());
+    while Instant::now() < deadline {
+        std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
+        let (path, value) = if latencies.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
+        errors.extend(client.call(path, &encode_pair(b"good", value)).err());
+        latencies.push(due_at.elapsed().as_micros() as u64);
+        due_at += Duration::from_millis(47); // No attack has this period.
     }
-    let mut sorted = all.clone();
+    let mut sorted = latencies.clone();
     sorted.sort_unstable();
-    let at = |percent: usize| sorted[(sorted.len() * percent).div_ceil(100) - 1];
-    json!({"p50_us": at(50), "p99_us": at(99), "max_us": at(100), "errors": errors, "latencies_us": all})
+    let percentile = |percent: usize| sorted[(sorted.len() * percent).div_ceil(100) - 1];
+    json!({"p50_us": percentile(50), "p99_us": percentile(99), "max_us": percentile(100), "errors": errors, "latencies_us": latencies})
 }
 
-fn highest_metrics(admin: SocketAddr, until: Instant) -> BTreeMap<String, u64> {
+fn highest_metrics(admin: SocketAddr, deadline: Instant) -> BTreeMap<String, u64> {
     let mut highest = BTreeMap::new();
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         for (name, value) in get(admin, "/metrics").lines().filter_map(|line| line.split_once(' ')) {
             if ["client_memory", "cut_crowded", "longest_round"].iter().any(|part| name.contains(part)) {
-                let most: &mut u64 = highest.entry(name.to_owned()).or_default();
-                *most = value.parse::<u64>().unwrap().max(*most);
+                let max: &mut u64 = highest.entry(name.to_owned()).or_default();
+                *max = value.parse::<u64>().unwrap().max(*max);
             }
         }
         std::thread::sleep(Duration::from_millis(300));
@@ -132,45 +132,46 @@ fn highest_metrics(admin: SocketAddr, until: Instant) -> BTreeMap<String, u64> {
     highest
 }
 
-fn fill_consul(at: SocketAddr, keys: usize) {
-    let ask = |request: &str, body: String| {
-        within(Duration::from_secs(30), || consul(at, request, &body).then_some(())).expect(request);
+fn fill_consul(addr: SocketAddr, keys: usize) {
+    let send = |request: &str, body: String| {
+        poll_until(Duration::from_secs(30), || consul_call(addr, request, &body).then_some(()))
+            .expect(request);
     };
-    ask("PUT /v1/kv/key", String::new());
-    assert!(get(at, "/v1/kv/key").starts_with("HTTP/1.1 403"), "ACLs are on");
-    (0..8).for_each(|n| ask(&format!("PUT /v1/kv/big/{n}"), "x".repeat(VALUE_BYTES)));
+    send("PUT /v1/kv/key", String::new());
+    assert!(get(addr, "/v1/kv/key").starts_with("HTTP/1.1 403"), "ACLs are on");
+    (0..8).for_each(|n| send(&format!("PUT /v1/kv/big/{n}"), "x".repeat(VALUE_BYTES)));
     for first in (0..keys).step_by(125) {
         let set = |n| json!({"KV": {"Verb": "set", "Key": format!("many/{n}")}});
-        ask("PUT /v1/txn", Value::from_iter((first..first + 125).map(set)).to_string());
+        send("PUT /v1/txn", Value::from_iter((first..first + 125).map(set)).to_string());
     }
     let service = json!({"Service": "${name.full}".repeat(4000)});
-    ask(
+    send(
         "POST /v1/query",
         json!({"Name": "t", "Template": {"Type": "name_prefix_match"}, "Service": service}).to_string(),
     );
 }
 
-fn fill_zookeeper(at: SocketAddr, znodes: usize) {
-    let mut keeper = Keeper::connect(at).unwrap();
-    assert_eq!(keeper.create("/big", &"x".repeat(VALUE_BYTES)), Some(0));
-    assert_eq!(keeper.create("/many", ""), Some(0));
+fn fill_zookeeper(addr: SocketAddr, znodes: usize) {
+    let mut zk_client = ZkClient::connect(addr).unwrap();
+    assert_eq!(zk_client.create("/big", &"x".repeat(VALUE_BYTES)), Some(0));
+    assert_eq!(zk_client.create("/many", ""), Some(0));
     let empty = [&[0; 4][..], OPEN, &[0; 4]].concat();
     for first in (0..znodes).step_by(500) {
         let create = |n| (op::CREATE, record(&format!("/many/{n}"), &empty));
-        keeper.call(op::MULTI, &multi((first..first + 500).map(create))).unwrap();
+        zk_client.call(op::MULTI, &multi((first..first + 500).map(create))).unwrap();
     }
-    assert!(keeper.get(&format!("/many/{}", znodes - 1), false).unwrap().is_ok());
+    assert!(zk_client.get(&format!("/many/{}", znodes - 1), false).unwrap().is_ok());
 }
 
-/// Also turns authentication on, and returns a client that has logged in.
-fn fill_etcd(at: SocketAddr, mib: usize) -> Etcd {
-    let (mut client, root) = (Etcd::connect(at), pair(b"root", b"root"));
+/// Writes `mib` MiB of values, enables authentication, and returns a client that has logged in.
+fn fill_etcd(addr: SocketAddr, mib: usize) -> EtcdClient {
+    let (mut client, root) = (EtcdClient::connect(addr), encode_pair(b"root", b"root"));
     for n in 0..(mib << 20) / VALUE_BYTES {
-        client.call(PUT, &pair(format!("big/{n}").as_bytes(), &vec![b'x'; VALUE_BYTES])).unwrap();
+        client.call(PUT, &encode_pair(format!("big/{n}").as_bytes(), &vec![b'x'; VALUE_BYTES])).unwrap();
     }
     client.call(USER_ADD, &root).unwrap();
     client.call("/etcdserverpb.Auth/UserGrantRole", &root).unwrap();
     client.call("/etcdserverpb.Auth/AuthEnable", b"").unwrap();
-    client.grpc.token = protobuf::within(&client.call(LOGIN, &root).unwrap(), 2).to_vec();
+    client.grpc.token = protobuf::bytes_field(&client.call(LOGIN, &root).unwrap(), 2).to_vec();
     client
 }

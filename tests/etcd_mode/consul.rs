@@ -1,12 +1,12 @@
-//! `quorate consul agent` in Consul's place.
+//! Tests of `quorate consul agent` as a drop-in replacement for Consul.
 
-use super::flags::ask_socket;
+use super::flags::request_via_socket;
 use super::*;
 
-/// Goal: a reload adds and removes the services of the agent files. A faulty file changes nothing.
+/// Goal: a reload adds and removes the services that the agent's configuration files define. An invalid file changes nothing.
 #[test]
 fn a_reload_reads_the_configuration_directory_again() {
-    let (dir, data) = (tempfile::tempdir().unwrap(), scratch());
+    let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());
     let (socket, file) = (dir.path().join("socket"), |name: &str| dir.path().join(format!("{name}.json")));
     let define = |name: &str, port: u16| {
         std::fs::write(
@@ -26,24 +26,30 @@ fn a_reload_reads_the_configuration_directory_again() {
     define("web", 80);
     let node =
         Node(Command::new(QUORATE).args(["consul", "agent", "-config-dir"]).arg(dir.path()).spawn().unwrap());
-    let lists = |filter: &str, wanted: &str| {
+    let await_services = |filter: &str, expected: &str| {
         let path = format!("/v1/catalog/services?token=secret&filter={filter}");
-        until(wanted, || ask_socket(&socket, "GET", &path).filter(|said| said.contains(wanted)));
+        wait_for(expected, || {
+            request_via_socket(&socket, "GET", &path).filter(|response| response.contains(expected))
+        });
     };
-    lists("", r#"{"consul":[],"web":[]}"#);
+    await_services("", r#"{"consul":[],"web":[]}"#);
 
     define("db", 5432);
-    assert!(ask_socket(&socket, "PUT", "/v1/agent/reload").unwrap().starts_with("HTTP/1.1 403"));
-    assert!(ask_socket(&socket, "PUT", "/v1/agent/reload?token=secret").unwrap().starts_with("HTTP/1.1 200"));
-    lists("", r#"{"consul":[],"db":[],"web":[]}"#);
-    lists("ServicePort==80", r#"{"web":[]}"#);
+    assert!(request_via_socket(&socket, "PUT", "/v1/agent/reload").unwrap().starts_with("HTTP/1.1 403"));
+    assert!(
+        request_via_socket(&socket, "PUT", "/v1/agent/reload?token=secret")
+            .unwrap()
+            .starts_with("HTTP/1.1 200")
+    );
+    await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
+    await_services("ServicePort==80", r#"{"web":[]}"#);
 
-    let hang_up = || support::cluster::signal(node.0.id() as i32, libc::SIGHUP);
+    let send_sighup = || support::cluster::signal(node.0.id() as i32, libc::SIGHUP);
     std::fs::write(file("web"), "{").unwrap();
-    hang_up();
+    send_sighup();
     std::thread::sleep(Duration::from_millis(500));
-    lists("", r#"{"consul":[],"db":[],"web":[]}"#);
+    await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
     std::fs::remove_file(file("web")).unwrap();
-    hang_up();
-    lists("", r#"{"consul":[],"db":[]}"#);
+    send_sighup();
+    await_services("", r#"{"consul":[],"db":[]}"#);
 }

@@ -1,4 +1,4 @@
-//! Backups that continue when a member dies, and the state at an earlier time.
+//! Tests of backups that continue when a member dies, and of point-in-time recovery.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -7,7 +7,7 @@ use quorate_base::date;
 
 use super::*;
 
-/// The names sort by age.
+/// The backup files in `folder`, oldest first.
 fn backups(folder: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|file| file.path());
     let mut files: Vec<_> =
@@ -20,84 +20,105 @@ fn backups(folder: &Path) -> Vec<PathBuf> {
 fn backups_fail_over_to_another_member() {
     let mut cluster = Cluster::start("backups");
     let folder = cluster.dir.join("backups");
-    // The backup command is given only this admin door.
-    let asked = cluster.follower();
-    let admin = cluster.node(asked).admin.to_string();
-    let flags = ["--every", "1s", "--keep", "2", "--to", text(&folder), "--admin", &admin];
+    // The backup command knows only this member's admin address.
+    let contact = cluster.follower();
+    let admin = cluster.node(contact).admin.to_string();
+    let flags = ["--every", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
     let mut command = Command::new(QUORATE);
     command.args(["snapshot", "save"]).args(flags).stdout(Stdio::null());
     let _saver = Server(command.spawn().unwrap());
 
-    cluster.doing("waiting for the first backups");
-    let first = within(PATIENCE, || backups(&folder).first().cloned()).expect("a backup");
-    let newer_than = |than: &PathBuf| within(PATIENCE, || backups(&folder).pop().filter(|last| last > than));
+    cluster.set_step("waiting for the first backups");
+    let first = poll_until(TIMEOUT, || backups(&folder).first().cloned()).expect("a backup");
+    let newer_than =
+        |previous: &PathBuf| poll_until(TIMEOUT, || backups(&folder).pop().filter(|last| last > previous));
     let before = newer_than(&first).expect("a second one");
-    cluster.doing(format!("killing node {asked}, which is asked"));
-    cluster.kill(&[asked]);
+    cluster.set_step(format!("killing node {contact}, which is asked"));
+    cluster.kill(&[contact]);
     let after = newer_than(&newer_than(&before).expect("one more")).expect("backups without it");
-    assert!(done(&["snapshot", "verify", text(&after)]).contains("intact"));
-    let few = || (backups(&folder).len() <= 2 && !first.exists()).then_some(());
-    within(PATIENCE, few).expect("old ones go");
+    assert!(run_ok(&["snapshot", "verify", path_str(&after)]).contains("intact"));
+    let is_pruned = || (backups(&folder).len() <= 2 && !first.exists()).then_some(());
+    poll_until(TIMEOUT, is_pruned).expect("old ones go");
 
-    cluster.doing("giving one to a command");
+    cluster.set_step("giving one to a command");
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
-    let other = cluster.node(cluster.leader_of(&[1, 2, 3]).unwrap_or(1)).admin.to_string();
-    let told = at_last(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
-    assert!(done(&["snapshot", "verify", text(&copy)]).contains("intact"), "{told}");
-    refused_with(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
+    let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin.to_string();
+    let output =
+        retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
+    assert!(run_ok(&["snapshot", "verify", path_str(&copy)]).contains("intact"), "{output}");
+    await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
 }
 
 #[test]
 fn the_state_of_an_earlier_time_can_be_restored() {
     let mut cluster = Cluster::start("earlier");
     let file = cluster.dir.join("cluster.json");
-    let with = naming(&file);
+    let with_cluster = cluster_args(&file);
     let mut client = Client::connect(Config::new(cluster.servers())).unwrap();
     let mut put =
-        |key: &str| within(PATIENCE, || client.put(key.as_bytes(), b"value").ok()).expect("a majority");
+        |key: &str| poll_until(TIMEOUT, || client.put(key.as_bytes(), b"value").ok()).expect("a majority");
     put("before");
-    let saved = cluster.dir.join("saved");
-    at_last(&with(&["snapshot", "save", text(&saved)]), "");
+    let snapshot = cluster.dir.join("saved");
+    retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
     put("between");
     let now = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
-    let moment = now();
-    // The next batch gets a later millisecond.
-    within(PATIENCE, || (now() > moment + 1).then_some(()));
+    let cutoff_ms = now();
+    // Wait, so that the next batch gets a later timestamp.
+    poll_until(TIMEOUT, || (now() > cutoff_ms + 1).then_some(()));
     put("after");
     let leader = cluster.leader();
     let last = cluster.node(leader).status().unwrap()["commit"].as_u64().unwrap();
 
-    cluster.doing("replaying the log");
+    cluster.set_step("replaying the log");
     cluster.kill(&[1, 2, 3]);
-    let log = cluster.data_of(leader);
+    let log = cluster.data_dir(leader);
     let replay = |until: &str, to: &Path| {
-        let args =
-            ["snapshot", "replay", text(&saved), "--log", text(&log), "--until", until, "--to", text(to)];
+        let args = [
+            "snapshot",
+            "replay",
+            path_str(&snapshot),
+            "--log",
+            path_str(&log),
+            "--until",
+            until,
+            "--to",
+            path_str(to),
+        ];
         args.map(str::to_owned)
     };
     let [earlier, later] = ["earlier", "later"].map(|name| cluster.dir.join(name));
-    done(&replay(&date(moment), &earlier));
-    done(&replay(&last.to_string(), &later));
-    assert!(refused(&replay(&date(moment), &earlier)).contains("exists"));
-    let nowhere = cluster.dir.join("nowhere");
-    assert!(refused(&replay("1", &nowhere)).contains("the snapshot is later than batch 1"));
-    assert!(refused(&replay("999999", &nowhere)).contains("its log ends with batch"));
-    assert!(refused(&replay("yesterday", &nowhere)).contains("neither a batch's number"));
+    run_ok(&replay(&date(cutoff_ms), &earlier));
+    run_ok(&replay(&last.to_string(), &later));
+    assert!(run_failing(&replay(&date(cutoff_ms), &earlier)).contains("exists"));
+    let unused_path = cluster.dir.join("nowhere");
+    assert!(run_failing(&replay("1", &unused_path)).contains("the snapshot is later than batch 1"));
+    assert!(run_failing(&replay("999999", &unused_path)).contains("its log ends with batch"));
+    assert!(run_failing(&replay("yesterday", &unused_path)).contains("neither a batch's number"));
 
     for (file, keys) in
         [(&earlier, ["before", "between"].as_slice()), (&later, &["before", "between", "after"])]
     {
-        cluster.doing(format!("restoring {}", file.display()));
+        cluster.set_step(format!("restoring {}", file.display()));
         let (native, admin) = (free_port().to_string(), free_port().to_string());
         let data = file.with_extension("data");
-        let flags =
-            ["--data", text(&data), "--native", &native, "--admin", &admin, "--zk", "off", "--cores", "1"];
-        done(&[&["snapshot", "restore", text(file)], &flags[..]].concat());
+        let flags = [
+            "--data",
+            path_str(&data),
+            "--native",
+            &native,
+            "--admin",
+            &admin,
+            "--zk",
+            "off",
+            "--cores",
+            "1",
+        ];
+        run_ok(&[&["snapshot", "restore", path_str(file)], &flags[..]].concat());
         let _server = Server::start(&flags);
-        let mut client = within(PATIENCE, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
-        let has = |key: &&str| client.get(key.as_bytes()).unwrap().is_some();
-        let found: Vec<&str> = ["before", "between", "after"].into_iter().filter(has).collect();
-        assert_eq!(found, keys);
+        let mut client = poll_until(TIMEOUT, || Client::connect(Config::new([native.clone()])).ok()).unwrap();
+        let has_key = |key: &&str| client.get(key.as_bytes()).unwrap().is_some();
+        let present_keys: Vec<&str> = ["before", "between", "after"].into_iter().filter(has_key).collect();
+        assert_eq!(present_keys, keys);
     }
 }

@@ -1,37 +1,37 @@
 //! Shared by the black-box tests: a cluster of real processes, and writers that record what was acknowledged.
 
 pub mod cluster;
-pub mod crowd;
+pub mod delay_proxy;
 pub mod digests;
-pub mod filter;
-pub mod keeper;
 pub mod lan;
-pub mod links;
 pub mod pki;
 pub mod ports;
+pub mod seccomp;
 pub mod slow_disk;
 pub mod small_disk;
+pub mod writers;
+pub mod zk_client;
 
 use std::time::{Duration, Instant};
 
-/// Calls `look` until it returns something; `None`: the time is over.
-pub fn within<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let begin = Instant::now();
+/// Calls `poll` until it returns `Some`. Returns `None` after `timeout`.
+pub fn poll_until<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
+    let start = Instant::now();
     loop {
-        if let Some(seen) = look() {
-            return Some(seen);
+        if let Some(value) = poll() {
+            return Some(value);
         }
-        if begin.elapsed() >= limit {
+        if start.elapsed() >= timeout {
             return None;
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// A number from the environment, for longer runs and to repeat one.
-pub fn setting(name: &str, usual: u64) -> u64 {
+/// Reads a number from an environment variable, or returns `default` if the variable is not set.
+pub fn env_or(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
-        Err(_) => usual,
+        Err(_) => default,
     }
 }

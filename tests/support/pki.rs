@@ -10,12 +10,12 @@ pub struct Authority {
 }
 
 /// The configuration of `openssl ca`.
-const LISTS: &str = "[ca]\ndefault_ca = ours\n[ours]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\n\
+const CA_CONFIG: &str = "[ca]\ndefault_ca = ours\n[ours]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\n\
     default_crl_days = 30\ncrl_extensions = more\n[more]\nauthorityKeyIdentifier = keyid\n";
 
 /// A certificate and its key.
 #[derive(Clone)]
-pub struct Papers {
+pub struct Credentials {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
@@ -38,10 +38,11 @@ impl Authority {
         Authority { dir, ca }
     }
 
-    /// `names` in openssl's form: `IP:127.0.0.1,DNS:node-1.quorate`. `days` of -1: it expired yesterday.
-    pub fn issue(&self, file: &str, subject: &str, names: &str, days: i32) -> Papers {
-        let at = |end: &str| self.dir.join(format!("{file}.{end}"));
-        let papers = Papers { cert: at("pem"), key: at("key") };
+    /// Issues a certificate. `names` are the subject alternative names in openssl's format, such as
+    /// `IP:127.0.0.1,DNS:node-1.quorate`. If `days` is -1, the certificate expired yesterday.
+    pub fn issue(&self, file: &str, subject: &str, names: &str, days: i32) -> Credentials {
+        let path_with = |extension: &str| self.dir.join(format!("{file}.{extension}"));
+        let credentials = Credentials { cert: path_with("pem"), key: path_with("key") };
         let args = [
             "req",
             "-new",
@@ -53,20 +54,30 @@ impl Authority {
             "-subj",
             subject,
         ];
-        run(Command::new("openssl").args(args).arg("-keyout").arg(&papers.key).arg("-out").arg(at("csr")));
-        let more = format!("subjectAltName={names}\nextendedKeyUsage=serverAuth,clientAuth\n");
-        std::fs::write(at("ext"), more).unwrap();
+        run(Command::new("openssl")
+            .args(args)
+            .arg("-keyout")
+            .arg(&credentials.key)
+            .arg("-out")
+            .arg(path_with("csr")));
+        let extensions = format!("subjectAltName={names}\nextendedKeyUsage=serverAuth,clientAuth\n");
+        std::fs::write(path_with("ext"), extensions).unwrap();
         let mut sign = Command::new("openssl");
         sign.args(["x509", "-req", "-CAcreateserial", "-days", &days.to_string()]);
-        sign.arg("-in").arg(at("csr")).arg("-CA").arg(&self.ca).arg("-CAkey").arg(self.dir.join("ca.key"));
-        run(sign.arg("-extfile").arg(at("ext")).arg("-out").arg(&papers.cert));
-        papers
+        sign.arg("-in")
+            .arg(path_with("csr"))
+            .arg("-CA")
+            .arg(&self.ca)
+            .arg("-CAkey")
+            .arg(self.dir.join("ca.key"));
+        run(sign.arg("-extfile").arg(path_with("ext")).arg("-out").arg(&credentials.cert));
+        credentials
     }
 
     /// Writes the revocation list, after adding a certificate to it if one is given.
-    pub fn revoke(&self, more: Option<&Papers>) -> PathBuf {
+    pub fn revoke(&self, revoked: Option<&Credentials>) -> PathBuf {
         if !self.dir.join("index").exists() {
-            for (file, text) in [("lists", LISTS), ("index", ""), ("number", "01\n")] {
+            for (file, text) in [("lists", CA_CONFIG), ("index", ""), ("number", "01\n")] {
                 std::fs::write(self.dir.join(file), text).unwrap();
             }
         }
@@ -77,10 +88,10 @@ impl Authority {
                 .args(["ca", "-config", "lists", "-cert", "ca.pem", "-keyfile", "ca.key"]);
             run(command.args(args).arg(file));
         };
-        more.into_iter().for_each(|papers| ca(&["-revoke"], &papers.cert));
-        let list = self.dir.join("crl.pem");
-        ca(&["-gencrl", "-out"], &list);
-        list
+        revoked.into_iter().for_each(|credentials| ca(&["-revoke"], &credentials.cert));
+        let crl = self.dir.join("crl.pem");
+        ca(&["-gencrl", "-out"], &crl);
+        crl
     }
 }
 

@@ -1,4 +1,4 @@
-//! Limits one process to few writes a second, by the kernel's own throttle: cgroups of version 1 or 2.
+//! Throttles a process's disk writes with cgroups (version 1 or 2).
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 pub struct SlowDisk(PathBuf);
 
 impl SlowDisk {
-    /// Limits what `pid` writes to the device under `dir` from now on. Returns `None` without the necessary privileges or kernel
+    /// Limits the write IOPS of `pid` on the device that holds `dir`. Returns `None` without the necessary privileges or kernel
     /// support.
-    pub fn under(dir: &Path, pid: i32, writes_per_second: u32) -> Option<SlowDisk> {
+    pub fn throttle(dir: &Path, pid: i32, writes_per_second: u32) -> Option<SlowDisk> {
         let device = std::fs::metadata(dir).ok()?.dev();
         let (major, minor) = (libc::major(device), libc::minor(device));
         // A partition is throttled with its whole disk.
         let disk = PathBuf::from(format!("/sys/dev/block/{major}:{minor}")).canonicalize().ok()?;
         let disk = if disk.join("partition").exists() { disk.parent()?.to_owned() } else { disk };
-        let number = std::fs::read_to_string(disk.join("dev")).ok()?.trim().to_owned();
+        let device_number = std::fs::read_to_string(disk.join("dev")).ok()?.trim().to_owned();
         let name = format!("quorate-test-{pid}");
-        let ways = [
+        let controllers = [
             (
                 "/sys/fs/cgroup/blkio",
                 "blkio.throttle.write_iops_device",
-                format!("{number} {writes_per_second}"),
+                format!("{device_number} {writes_per_second}"),
             ),
-            ("/sys/fs/cgroup", "io.max", format!("{number} wiops={writes_per_second}")),
+            ("/sys/fs/cgroup", "io.max", format!("{device_number} wiops={writes_per_second}")),
         ];
-        ways.into_iter().find_map(|(root, file, limit)| {
+        controllers.into_iter().find_map(|(root, file, limit)| {
             let group = SlowDisk(Path::new(root).join(&name));
             std::fs::create_dir(&group.0).ok()?;
             std::fs::write(group.0.join(file), limit).ok()?;
@@ -36,7 +36,7 @@ impl SlowDisk {
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
-        // Only a group without processes can be removed, so one that still runs goes back to the group above.
+        // Only an empty cgroup can be removed, so move any running process to the parent group.
         for pid in std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default().lines() {
             let _ = std::fs::write(self.0.with_file_name("cgroup.procs"), pid);
         }

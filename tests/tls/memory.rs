@@ -4,10 +4,10 @@ use super::*;
 
 #[test]
 fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
-    let scratch = scratch();
+    let scratch = temp_dir();
     let (dir, native, admin) = (scratch.path(), free_port(), free_port());
     let authority = Authority::new(dir, "ours");
-    let own = authority.issue("server", "/CN=server", "IP:127.0.0.1,DNS:node-1.quorate", 10);
+    let server_cert = authority.issue("server", "/CN=server", "IP:127.0.0.1,DNS:node-1.quorate", 10);
     let data = dir.join("data");
     let mut args = flags(&[
         ("data", &data.display()),
@@ -17,10 +17,10 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
         ("cores", &1),
         ("memory", &"128M"),
     ]);
-    args.extend(shown(&own, &authority.ca));
+    args.extend(tls_flags(&server_cert, &authority.ca));
     let _node = Server::start(dir, &args);
-    connect(native, &authority.ca, Some(&own), PATIENCE).unwrap();
-    let config = tls::client(&authority.ca, Some((&own.cert, &own.key))).unwrap();
+    connect(native, &authority.ca, Some(&server_cert), TIMEOUT).unwrap();
+    let config = tls::client_config(&authority.ca, Some((&server_cert.cert, &server_cert.key))).unwrap();
     // A large handshake message that never ends.
     let mut record = vec![22, 3, 1, 0x40, 0, 1, 0, 0xff, 0];
     record.resize(5 + 0x4000, 0);
@@ -34,7 +34,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
         !stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
     let streams = Vec::from_iter((0..100).map(handshake));
-    connect(native, &authority.ca, Some(&own), PATIENCE).unwrap();
+    connect(native, &authority.ca, Some(&server_cert), TIMEOUT).unwrap();
     // The wait is shorter than the timeout of a handshake.
     let has_closed = |_| {
         std::thread::sleep(Duration::from_millis(100));
@@ -43,10 +43,10 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     assert!((0..30).any(has_closed), "all {} connections are open", streams.len());
     let session = |_| {
         let stream = TcpStream::connect(native).unwrap();
-        let Socket::Tls(both) = Socket::new(stream, "127.0.0.1", Some(&config)).unwrap() else {
+        let Socket::Tls(tls_stream) = Socket::new(stream, "127.0.0.1", Some(&config)).unwrap() else {
             unreachable!()
         };
-        let (mut session, mut stream) = *both;
+        let (mut session, mut stream) = *tls_stream;
         session.complete_io(&mut stream).unwrap();
         let _ = stream.write_all(&[&[23, 3, 3, 0x40, 0], &[0; 16_000][..]].concat());
         stream

@@ -1,46 +1,46 @@
-//! The most expensive valid requests, of every kind and at both doors: none may hold its loop for long.
+//! Tests the most expensive valid requests of the native and ZooKeeper doors. No request may block its event loop for long.
 //!
-//! Edge and apply run as on a server, one after the other, and each call is measured. `--ignored` checks their CPU time, which
-//! needs an optimized build: `cargo test --release --test worst -- --ignored --nocapture`. The ordinary test runs smaller
-//! versions of the same requests, and counts the turns that they take.
+//! The edge and apply stages take turns as on a server, and each call is measured. The ignored test checks their CPU time, which
+//! needs an optimized build: `cargo test --release --test worst -- --ignored --nocapture`. The default test runs smaller versions
+//! of the same requests, and counts the turns that they take.
 
+mod harness;
 mod native;
-mod stand;
 mod zookeeper;
 
-use stand::{Stand, Took};
+use harness::{Cost, Harness};
 
-/// One request, or a client that disconnects, with the data that it needs.
+/// A test case that sets up its data and then measures one request or disconnect.
 struct Case {
     name: &'static str,
-    /// The least number of turns that it takes in the small test.
-    turns: usize,
-    run: fn(&mut Stand) -> Took,
+    /// The minimum number of turns that the case must take in the scaled-down test.
+    min_turns: usize,
+    run: fn(&mut Harness) -> Cost,
 }
 
 fn cases() -> impl Iterator<Item = &'static Case> {
-    let only = std::env::var("QUORATE_CASE").unwrap_or_default();
-    native::CASES.iter().chain(zookeeper::CASES).filter(move |case| case.name.contains(&only))
+    let name_filter = std::env::var("QUORATE_CASE").unwrap_or_default();
+    native::CASES.iter().chain(zookeeper::CASES).filter(move |case| case.name.contains(&name_filter))
 }
 
 #[test]
-fn long_requests_are_carried_out_in_many_turns() {
-    let mut wrong = Vec::new();
+fn long_requests_are_split_into_many_turns() {
+    let mut failures = Vec::new();
     for case in cases() {
-        let took = (case.run)(&mut Stand::new(10));
-        if took.turns < case.turns {
-            wrong.push(format!("{}: {} turns, not {}", case.name, took.turns, case.turns));
+        let cost = (case.run)(&mut Harness::new(10));
+        if cost.turns < case.min_turns {
+            failures.push(format!("{}: {} turns, not {}", case.name, cost.turns, case.min_turns));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// Milliseconds of CPU that a call may take. This includes noise of the machine: cache misses, page faults.
+/// The CPU time limit for one call, in milliseconds. It allows for noise such as cache misses and page faults.
 const CALL_MS: f64 = 10.0;
 
-/// An answer of tens of megabytes is copied in one piece.
+/// The higher limit for `COPYING_CASES`, which copy a response of tens of megabytes in one call.
 const COPY_MS: f64 = 40.0;
-const COPIED: [&str; 2] = [
+const COPYING_CASES: [&str; 2] = [
     "kv: a transaction with ranges, compares and deletions",
     "kv: a transaction that sorts a folder by value",
 ];
@@ -48,13 +48,13 @@ const COPIED: [&str; 2] = [
 #[test]
 #[ignore = "takes a fast build"]
 fn no_request_holds_a_loop_for_long() {
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for case in cases() {
-        let took = (case.run)(&mut Stand::new(1));
-        println!("{:60} {took}", case.name);
-        if took.longest_ms() > if COPIED.contains(&case.name) { COPY_MS } else { CALL_MS } {
-            wrong.push(case.name);
+        let cost = (case.run)(&mut Harness::new(1));
+        println!("{:60} {cost}", case.name);
+        if cost.longest_ms() > if COPYING_CASES.contains(&case.name) { COPY_MS } else { CALL_MS } {
+            failures.push(case.name);
         }
     }
-    assert!(wrong.is_empty(), "too long at a time: {wrong:#?}");
+    assert!(failures.is_empty(), "too long at a time: {failures:#?}");
 }

@@ -1,4 +1,4 @@
-//! Keeps `depth` frames outstanding on each connection for some time, and records how long each took.
+//! The echo client. It keeps `depth` frames outstanding on each connection and records the latency of each frame.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -7,93 +7,104 @@ use hdrhistogram::Histogram;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
 use quorate_drive as drive;
-use quorate_pipeline::station::{Ports, Station};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
-use super::{HEAD, Table, whole_frames};
+use super::{HEADER_LEN, SlotTable, scan_frames};
 
 pub struct Client {
-    to: SocketAddr,
-    conns: usize,
-    dialled: bool,
+    server: SocketAddr,
+    conn_count: usize,
+    has_dialled: bool,
     frame: Vec<u8>,
     depth: usize,
-    span: Nanos,
+    duration: Nanos,
     end: Nanos,
-    talks: Table<Talk>,
+    connections: SlotTable<Connection>,
     dirty: Vec<ConnId>,
     pub latency_ns: Histogram<u64>,
-    pub fault: Option<String>,
+    pub error: Option<String>,
 }
 
 #[derive(Default)]
-struct Talk {
-    /// When the frames now outstanding were sent: (time, how many).
-    sent: VecDeque<(Nanos, u64)>,
+struct Connection {
+    /// The outstanding frames as (send time, frame count), oldest first.
+    in_flight: VecDeque<(Nanos, u64)>,
     /// Frames to send with the next write.
-    owed: u64,
+    unsent_frames: u64,
     buffer: Option<Vec<u8>>,
-    part: Vec<u8>,
+    partial_frame: Vec<u8>,
 }
 
 impl Client {
-    pub fn new(to: SocketAddr, conns: usize, depth: usize, body: usize, span: Nanos) -> Client {
-        let mut frame = vec![0; HEAD + body];
-        frame[..4].copy_from_slice(&(body as u32).to_le_bytes());
+    pub fn new(
+        server: SocketAddr,
+        conn_count: usize,
+        depth: usize,
+        body_len: usize,
+        duration: Nanos,
+    ) -> Client {
+        let mut frame = vec![0; HEADER_LEN + body_len];
+        frame[..4].copy_from_slice(&(body_len as u32).to_le_bytes());
         Client {
-            to,
-            conns,
-            dialled: false,
+            server,
+            conn_count,
+            has_dialled: false,
             frame,
             depth,
-            span,
+            duration,
             end: Nanos::MAX,
-            talks: Table::default(),
+            connections: SlotTable::default(),
             dirty: Vec::new(),
             latency_ns: Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits"),
-            fault: None,
+            error: None,
         }
     }
 }
 
-impl Station for Client {
+impl StageGroup for Client {
     fn on_net<P: Ports>(&mut self, _: Nanos, event: NetEvent<'_>, _: &mut P) {
         match event {
             NetEvent::Dialled { conn, .. } => {
-                let talk = Talk { owed: self.depth as u64, buffer: Some(Vec::new()), ..Talk::default() };
-                self.talks.insert(conn.slot, talk);
+                let connection = Connection {
+                    unsent_frames: self.depth as u64,
+                    buffer: Some(Vec::new()),
+                    ..Connection::default()
+                };
+                self.connections.insert(conn.slot, connection);
                 self.dirty.push(conn);
             }
             NetEvent::Bytes { conn, bytes } => {
-                let Some(talk) = self.talks.at(conn.slot) else { return };
-                let mut count = if talk.part.is_empty() {
-                    let (whole, count) = whole_frames(bytes);
-                    talk.part.extend_from_slice(&bytes[whole..]);
+                let Some(connection) = self.connections.get_mut(conn.slot) else { return };
+                let mut count = if connection.partial_frame.is_empty() {
+                    let (complete_len, count) = scan_frames(bytes);
+                    connection.partial_frame.extend_from_slice(&bytes[complete_len..]);
                     count
                 } else {
-                    talk.part.extend_from_slice(bytes);
-                    let (whole, count) = whole_frames(&talk.part);
-                    talk.part.drain(..whole);
+                    connection.partial_frame.extend_from_slice(bytes);
+                    let (complete_len, count) = scan_frames(&connection.partial_frame);
+                    connection.partial_frame.drain(..complete_len);
                     count
                 };
-                talk.owed += count;
+                connection.unsent_frames += count;
                 let now = drive::now();
                 while count > 0 {
-                    let (at, left) = talk.sent.front_mut().expect("an answer to nothing");
-                    let part = count.min(*left);
-                    self.latency_ns.saturating_record_n(now.since(*at).0, part);
-                    (*left, count) = (*left - part, count - part);
-                    if *left == 0 {
-                        talk.sent.pop_front();
+                    let (sent_at, remaining) =
+                        connection.in_flight.front_mut().expect("an answer to nothing");
+                    let matched = count.min(*remaining);
+                    self.latency_ns.saturating_record_n(now.since(*sent_at).0, matched);
+                    (*remaining, count) = (*remaining - matched, count - matched);
+                    if *remaining == 0 {
+                        connection.in_flight.pop_front();
                     }
                 }
                 self.dirty.push(conn);
             }
             NetEvent::Sent { conn, buffer } => {
-                let Some(talk) = self.talks.at(conn.slot) else { return };
-                talk.buffer = Some(buffer);
+                let Some(connection) = self.connections.get_mut(conn.slot) else { return };
+                connection.buffer = Some(buffer);
                 self.dirty.push(conn);
             }
-            other => self.fault = Some(format!("the server is gone: {other:?}")),
+            other => self.error = Some(format!("the server is gone: {other:?}")),
         }
     }
 
@@ -102,31 +113,31 @@ impl Station for Client {
     }
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
-        if !self.dialled {
-            (self.dialled, self.end) = (true, now.plus(self.span));
-            (0..self.conns as u64).for_each(|token| ports.dial(token, self.to));
+        if !self.has_dialled {
+            (self.has_dialled, self.end) = (true, now.plus(self.duration));
+            (0..self.conn_count as u64).for_each(|token| ports.dial(token, self.server));
         }
         for conn in self.dirty.drain(..) {
-            let Some(talk) = self.talks.at(conn.slot) else { continue };
-            if talk.owed == 0 {
+            let Some(connection) = self.connections.get_mut(conn.slot) else { continue };
+            if connection.unsent_frames == 0 {
                 continue;
             }
-            let Some(mut buffer) = talk.buffer.take() else { continue };
-            (0..talk.owed).for_each(|_| buffer.extend_from_slice(&self.frame));
-            talk.sent.push_back((drive::now(), talk.owed));
-            talk.owed = 0;
+            let Some(mut buffer) = connection.buffer.take() else { continue };
+            (0..connection.unsent_frames).for_each(|_| buffer.extend_from_slice(&self.frame));
+            connection.in_flight.push_back((drive::now(), connection.unsent_frames));
+            connection.unsent_frames = 0;
             ports.send(conn, buffer);
         }
-        Turn { again: false, deadline: self.end }
+        Turn { has_more_work: false, deadline: self.end }
     }
 
-    fn on_bell(&mut self) {}
+    fn on_wake(&mut self) {}
 
     fn is_quiet(&mut self) -> bool {
         false
     }
 
-    fn awaits_sent(&self) -> bool {
+    fn is_blocked_on_send(&self) -> bool {
         true
     }
 
@@ -135,6 +146,6 @@ impl Station for Client {
     }
 
     fn is_done(&self) -> bool {
-        self.fault.is_some() || self.dialled && drive::now() >= self.end
+        self.error.is_some() || self.has_dialled && drive::now() >= self.end
     }
 }

@@ -1,7 +1,7 @@
-//! The lower bound for every door: whole frames are sent back unchanged, on the server's own loop, to a client on the
-//! same kind of loop that keeps a number of frames outstanding on each of its connections.
+//! `bench echo`: measures a lower bound on the cost of any door. A server on quorate's event loop echoes complete frames. The
+//! client runs on the same kind of loop and keeps a fixed number of frames outstanding on each connection.
 //!
-//! A frame is a head of 16 bytes that begins with the body's length (u32, little-endian), then the body.
+//! A frame consists of a 16-byte header and a body. The header begins with the body length (u32, little-endian).
 
 mod client;
 mod server;
@@ -12,20 +12,19 @@ use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 use quorate_doors::native;
 use quorate_drive::config::Runtime;
-use quorate_drive::{self as drive, Doorbell, Setup};
+use quorate_drive::{self as drive, LoopSetup, LoopWaker};
 
-/// Bytes of a frame's head.
-const HEAD: usize = 16;
+const HEADER_LEN: usize = 16;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Only serve at this address, until killed; the client is another program.
+    /// Only run the server, at this address, until killed.
     #[arg(long)]
     listen: Option<SocketAddr>,
-    /// Only run the client, for the server at this address.
+    /// Only run the client, against the server at this address.
     #[arg(long, conflicts_with = "listen")]
     to: Option<SocketAddr>,
-    /// Which loop runs both sides.
+    /// The event loop implementation for both sides.
     #[arg(long, default_value = "ring")]
     runtime: Runtime,
     #[arg(long, default_value_t = 32)]
@@ -33,7 +32,7 @@ pub struct Args {
     /// Frames outstanding on each connection.
     #[arg(long, default_value_t = 32)]
     depth: usize,
-    /// Bytes of a body.
+    /// Body size in bytes.
     #[arg(long, default_value_t = 112)]
     body: usize,
     #[arg(long, default_value_t = 5.0)]
@@ -41,71 +40,74 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let fault = |e: std::io::Error| format!("{e}; the loop needs io_uring and a free port");
-    if let Some(to) = args.to {
-        let seen = attack(&args, to).map_err(fault)?;
-        print(&args, &seen, None);
+    let describe_error = |e: std::io::Error| format!("{e}; the loop needs io_uring and a free port");
+    if let Some(address) = args.to {
+        let stats = run_client(&args, address).map_err(describe_error)?;
+        print_report(&args, &stats, None);
         return Ok(());
     }
     let listener = TcpListener::bind(args.listen.unwrap_or("127.0.0.1:0".parse().expect("an address")));
     let listener = listener.map_err(|e| format!("cannot listen: {e}; pass another --listen"))?;
-    let at = listener.local_addr().map_err(fault)?;
-    let bell = Doorbell::new().map_err(fault)?;
-    let mut setup = Setup::new(bell.clone());
+    let address = listener.local_addr().map_err(describe_error)?;
+    let waker = LoopWaker::new().map_err(describe_error)?;
+    let mut setup = LoopSetup::new(waker.clone());
     setup.listeners.push((native::LISTENER, listener));
     let counters = setup.counters.clone();
     if args.listen.is_some() {
-        println!("echo listens at {at}");
-        drive::run(args.runtime, setup, server::Echo::default()).map_err(fault)?;
+        println!("echo listens at {address}");
+        drive::run(args.runtime, setup, server::EchoServer::default()).map_err(describe_error)?;
         return Ok(());
     }
     let runtime = args.runtime;
     let server = std::thread::spawn(move || {
-        let echo = drive::run(runtime, setup, server::Echo::default())?;
+        let echo = drive::run(runtime, setup, server::EchoServer::default())?;
         Ok::<_, std::io::Error>((echo.frames, thread_cpu()))
     });
-    let seen = attack(&args, at).map_err(fault)?;
-    bell.stop();
-    let (frames, cpu) = server.join().expect("the server does not panic").map_err(fault)?;
-    print(&args, &seen, Some((frames, cpu)));
-    for number in counters.all().filter(|number| number.value > 0) {
-        print!("{} {}  ", number.name, number.value);
+    let stats = run_client(&args, address).map_err(describe_error)?;
+    waker.stop();
+    let (frames, cpu) = server.join().expect("the server does not panic").map_err(describe_error)?;
+    print_report(&args, &stats, Some((frames, cpu)));
+    for counter in counters.all().filter(|counter| counter.value > 0) {
+        print!("{} {}  ", counter.name, counter.value);
     }
     println!();
     Ok(())
 }
 
-/// The client's measurements.
-struct Seen {
+struct ClientStats {
     latency_ns: Histogram<u64>,
     secs: f64,
     cpu: Nanos,
 }
 
-fn attack(args: &Args, to: SocketAddr) -> std::io::Result<Seen> {
-    let setup = Setup::new(Doorbell::new()?);
-    let span = Nanos((args.secs * 1e9) as u64);
-    let client = client::Client::new(to, args.conns, args.depth, args.body, span);
-    let before = thread_cpu();
+fn run_client(args: &Args, address: SocketAddr) -> std::io::Result<ClientStats> {
+    let setup = LoopSetup::new(LoopWaker::new()?);
+    let duration = Nanos((args.secs * 1e9) as u64);
+    let client = client::Client::new(address, args.conns, args.depth, args.body, duration);
+    let cpu_before = thread_cpu();
     let client = drive::run(args.runtime, setup, client)?;
-    assert!(client.fault.is_none(), "{}", client.fault.unwrap_or_default());
-    Ok(Seen { latency_ns: client.latency_ns, secs: span.0 as f64 / 1e9, cpu: thread_cpu().since(before) })
+    assert!(client.error.is_none(), "{}", client.error.unwrap_or_default());
+    Ok(ClientStats {
+        latency_ns: client.latency_ns,
+        secs: duration.0 as f64 / 1e9,
+        cpu: thread_cpu().since(cpu_before),
+    })
 }
 
-fn print(args: &Args, seen: &Seen, server: Option<(u64, Nanos)>) {
-    let count = seen.latency_ns.len();
-    let us = |q: f64| seen.latency_ns.value_at_quantile(q) as f64 / 1000.0;
+fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Nanos)>) {
+    let count = stats.latency_ns.len();
+    let quantile_us = |q: f64| stats.latency_ns.value_at_quantile(q) as f64 / 1000.0;
     println!(
         "{:?} {} x {} x {} B: {:.0} frames/s, p50 {:.1} us, p99 {:.1} us, p99.9 {:.1} us, client {:.3} us CPU per frame",
         args.runtime,
         args.conns,
         args.depth,
-        HEAD + args.body,
-        count as f64 / seen.secs,
-        us(0.5),
-        us(0.99),
-        us(0.999),
-        seen.cpu.0 as f64 / 1000.0 / count as f64,
+        HEADER_LEN + args.body,
+        count as f64 / stats.secs,
+        quantile_us(0.5),
+        quantile_us(0.99),
+        quantile_us(0.999),
+        stats.cpu.0 as f64 / 1000.0 / count as f64,
     );
     if let Some((frames, cpu)) = server {
         println!("server: {frames} frames, {:.3} us CPU per frame", cpu.0 as f64 / 1000.0 / frames as f64);
@@ -114,21 +116,21 @@ fn print(args: &Args, seen: &Seen, server: Option<(u64, Nanos)>) {
 
 fn thread_cpu() -> Nanos {
     let mut t = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel fills the struct that the pointer names.
+    // SAFETY: `t` is a valid `timespec` that outlives the call.
     assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut t) }, 0);
     Nanos(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
 }
 
-/// Connections by slot, for both sides.
-struct Table<T>(Vec<Option<T>>);
+/// Per-connection state, indexed by connection slot. Both the client and the server use it.
+struct SlotTable<T>(Vec<Option<T>>);
 
-impl<T> Default for Table<T> {
-    fn default() -> Table<T> {
-        Table(Vec::new())
+impl<T> Default for SlotTable<T> {
+    fn default() -> SlotTable<T> {
+        SlotTable(Vec::new())
     }
 }
 
-impl<T> Table<T> {
+impl<T> SlotTable<T> {
     fn insert(&mut self, slot: u32, value: T) {
         let slot = slot as usize;
         if self.0.len() <= slot {
@@ -137,7 +139,7 @@ impl<T> Table<T> {
         self.0[slot] = Some(value);
     }
 
-    fn at(&mut self, slot: u32) -> Option<&mut T> {
+    fn get_mut(&mut self, slot: u32) -> Option<&mut T> {
         self.0.get_mut(slot as usize)?.as_mut()
     }
 
@@ -146,16 +148,16 @@ impl<T> Table<T> {
     }
 }
 
-/// Returns the length of all whole frames at the front, and their number.
-fn whole_frames(bytes: &[u8]) -> (usize, u64) {
-    let (mut at, mut count) = (0, 0);
-    while let Some(head) = bytes.get(at..at + HEAD) {
-        let body = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
-        if bytes.len() - at < HEAD + body {
+/// Returns the total length and the number of the complete frames at the start of `bytes`.
+fn scan_frames(bytes: &[u8]) -> (usize, u64) {
+    let (mut offset, mut count) = (0, 0);
+    while let Some(header) = bytes.get(offset..offset + HEADER_LEN) {
+        let body_len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
+        if bytes.len() - offset < HEADER_LEN + body_len {
             break;
         }
-        at += HEAD + body;
+        offset += HEADER_LEN + body_len;
         count += 1;
     }
-    (at, count)
+    (offset, count)
 }

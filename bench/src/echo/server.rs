@@ -1,73 +1,73 @@
-//! Sends whole frames back, with one write per connection and turn.
+//! The echo server. It sends complete frames back, with at most one write per connection per turn.
 
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
-use quorate_pipeline::station::{Ports, Station};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
-use super::{Table, whole_frames};
+use super::{SlotTable, scan_frames};
 
-/// Unsent bytes of a connection above which it is no longer read.
-const OUT_MAX: usize = 1 << 20;
+/// The server stops reading from a connection that has more unsent bytes than this.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
-pub struct Echo {
-    guests: Table<Guest>,
-    /// Connections with whole frames to send.
+pub struct EchoServer {
+    connections: SlotTable<Connection>,
+    /// Connections that may have output to send.
     dirty: Vec<ConnId>,
-    /// Buffers that idle connections have given back.
-    spare: Vec<Vec<u8>>,
+    /// Buffers of completed sends, kept for reuse.
+    spare_buffers: Vec<Vec<u8>>,
     pub frames: u64,
     stopping: bool,
 }
 
 #[derive(Default)]
-struct Guest {
+struct Connection {
     /// Whole frames to send back.
     out: Vec<u8>,
     /// The beginning of an incomplete frame.
-    part: Vec<u8>,
+    partial_frame: Vec<u8>,
     sending: bool,
     paused: bool,
 }
 
-impl Station for Echo {
+impl StageGroup for EchoServer {
     fn on_net<P: Ports>(&mut self, _: Nanos, event: NetEvent<'_>, ports: &mut P) {
         match event {
-            NetEvent::Accepted { conn, .. } => self.guests.insert(conn.slot, Guest::default()),
-            NetEvent::Ended { conn, .. } => self.guests.remove(conn.slot),
+            NetEvent::Accepted { conn, .. } => self.connections.insert(conn.slot, Connection::default()),
+            NetEvent::Closed { conn, .. } => self.connections.remove(conn.slot),
             NetEvent::Bytes { conn, bytes } => {
-                let Some(guest) = self.guests.at(conn.slot) else { return };
-                if guest.out.is_empty() {
+                let Some(connection) = self.connections.get_mut(conn.slot) else { return };
+                if connection.out.is_empty() {
                     self.dirty.push(conn);
-                    if guest.out.capacity() == 0 {
-                        guest.out = self.spare.pop().unwrap_or_default();
+                    if connection.out.capacity() == 0 {
+                        connection.out = self.spare_buffers.pop().unwrap_or_default();
                     }
                 }
-                if guest.part.is_empty() {
-                    let (whole, count) = whole_frames(bytes);
-                    guest.out.extend_from_slice(&bytes[..whole]);
-                    guest.part.extend_from_slice(&bytes[whole..]);
+                if connection.partial_frame.is_empty() {
+                    let (complete_len, count) = scan_frames(bytes);
+                    connection.out.extend_from_slice(&bytes[..complete_len]);
+                    connection.partial_frame.extend_from_slice(&bytes[complete_len..]);
                     self.frames += count;
                 } else {
-                    guest.part.extend_from_slice(bytes);
-                    let (whole, count) = whole_frames(&guest.part);
-                    guest.out.extend_from_slice(&guest.part[..whole]);
-                    guest.part.drain(..whole);
+                    connection.partial_frame.extend_from_slice(bytes);
+                    let (complete_len, count) = scan_frames(&connection.partial_frame);
+                    connection.out.extend_from_slice(&connection.partial_frame[..complete_len]);
+                    connection.partial_frame.drain(..complete_len);
                     self.frames += count;
                 }
-                if guest.out.len() > OUT_MAX && !guest.paused {
-                    guest.paused = true;
+                if connection.out.len() > OUTPUT_BYTES_MAX && !connection.paused {
+                    connection.paused = true;
                     ports.pause(conn, true);
                 }
             }
             NetEvent::Sent { conn, buffer } => {
-                self.spare.push(buffer);
-                let Some(guest) = self.guests.at(conn.slot) else { return };
-                guest.sending = false;
-                if std::mem::take(&mut guest.paused) {
+                self.spare_buffers.push(buffer);
+                let Some(connection) = self.connections.get_mut(conn.slot) else { return };
+                connection.sending = false;
+                if std::mem::take(&mut connection.paused) {
                     ports.pause(conn, false);
                 }
-                if !guest.out.is_empty() {
+                if !connection.out.is_empty() {
                     self.dirty.push(conn);
                 }
             }
@@ -84,22 +84,22 @@ impl Station for Echo {
 
     fn turn<P: Ports>(&mut self, _: Nanos, ports: &mut P) -> Turn {
         for conn in self.dirty.drain(..) {
-            let Some(guest) = self.guests.at(conn.slot) else { continue };
-            if !guest.sending && !guest.out.is_empty() {
-                guest.sending = true;
-                ports.send(conn, std::mem::take(&mut guest.out));
+            let Some(connection) = self.connections.get_mut(conn.slot) else { continue };
+            if !connection.sending && !connection.out.is_empty() {
+                connection.sending = true;
+                ports.send(conn, std::mem::take(&mut connection.out));
             }
         }
         Turn::IDLE
     }
 
-    fn on_bell(&mut self) {}
+    fn on_wake(&mut self) {}
 
     fn is_quiet(&mut self) -> bool {
         false
     }
 
-    fn awaits_sent(&self) -> bool {
+    fn is_blocked_on_send(&self) -> bool {
         true
     }
 

@@ -1,42 +1,41 @@
-//! Input of the Consul door and the import: requests, filters, rules, names and snapshots of real clients and servers,
-//! damaged.
+//! Fuzz targets for the Consul door and importer. The inputs are corrupted requests, filters, ACL rules, DNS queries and
+//! snapshots from real clients and servers.
 
 use std::io::{Read, Write};
 use std::sync::{Arc, OnceLock};
 
 use quorate_base::Rng;
-use quorate_base::ports::{Datagrams, Ended, NetEvent};
-use quorate_doors::consul::archive::{Importer, Reader};
+use quorate_base::ports::{CloseReason, Datagrams, NetEvent};
+use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_doors::consul::{Config, Consul, LISTENER};
 use quorate_doors::{Doors, consul_dns};
-use quorate_pipeline::edge::rig::conn;
-use quorate_realms::catalog::restore::Import;
-use quorate_wire::filter::{Fields, Filter, Shape};
+use quorate_pipeline::edge::harness::conn;
+use quorate_realms::catalog::restore::CatalogImporter;
+use quorate_wire::filter::{FieldType, Fields, Filter};
 use quorate_wire::hcl;
-use quorate_wire::http1::{EMPTY_HEADERS, Front, Requests};
-use quorate_wire::response::{Body, HEADERS_MAX, take_head};
+use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
+use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
 use super::world::World;
-use super::{number, spoil};
+use super::{corrupt, edge_case_u64};
 
-/// Requests of Consul's command line, its Go client, curl and Python: one in each line, with `\r\n` as these four
-/// characters.
+/// Requests captured from Consul's CLI, its Go client, curl and Python, one per line. CRLF is escaped as `\r\n`.
 const REQUESTS: &str = include_str!("captured/consul.txt");
 
-/// The head of each request, without the headers that give the length of the body, and the body.
+/// Returns the head and the body of each captured request. The headers that determine the body length are removed.
 fn requests() -> &'static Vec<(String, &'static str)> {
-    static REQUESTS_READ: OnceLock<Vec<(String, &str)>> = OnceLock::new();
-    REQUESTS_READ.get_or_init(|| {
+    static PARSED_REQUESTS: OnceLock<Vec<(String, &str)>> = OnceLock::new();
+    PARSED_REQUESTS.get_or_init(|| {
         let parts = REQUESTS.lines().map(|line| line.split_once(r"\r\n\r\n").expect("a head ends"));
         let is_kept = |line: &&str| !line.starts_with("Content-Length") && !line.starts_with("Transfer-");
         let head = |head: &str| head.split(r"\r\n").filter(is_kept).flat_map(|line| [line, "\r\n"]).collect();
-        parts.map(|(before, body)| (head(before), body)).collect()
+        parts.map(|(raw_head, body)| (head(raw_head), body)).collect()
     })
 }
 
-/// Values that clients do not send.
-const STRANGE: [&str; 12] = [
+/// JSON values, some of them malformed, that normal clients do not send.
+const UNUSUAL_VALUES: [&str; 12] = [
     "null",
     "-1",
     "1e400",
@@ -51,140 +50,142 @@ const STRANGE: [&str; 12] = [
     "{\"a\":{\"a\":1}}",
 ];
 
-/// Writes a captured request, mostly intact, with a body that mostly still is JSON.
+/// Appends a randomly mutated captured request to `out`. The head usually stays intact, and the body usually remains JSON.
 fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
     let (head, body) = rng.pick(requests());
     let (mut head, mut body) = (head.clone().into_bytes(), body.as_bytes().to_vec());
     for _ in 0..rng.below(3) {
-        let places: Vec<usize> = (0..body.len()).filter(|at| body[*at] == b':').collect();
-        if !places.is_empty() {
-            let from = *rng.pick(&places) + 1;
-            let end =
-                body[from..].iter().position(|byte| b",}]".contains(byte)).map_or(body.len(), |at| from + at);
-            body.splice(from..end, rng.pick(&STRANGE).bytes());
+        let colons: Vec<usize> = (0..body.len()).filter(|offset| body[*offset] == b':').collect();
+        if !colons.is_empty() {
+            let start = *rng.pick(&colons) + 1;
+            let end = body[start..]
+                .iter()
+                .position(|byte| b",}]".contains(byte))
+                .map_or(body.len(), |offset| start + offset);
+            body.splice(start..end, rng.pick(&UNUSUAL_VALUES).bytes());
         }
     }
     if rng.chance(0.2) {
-        spoil(rng, &mut body);
+        corrupt(rng, &mut body);
     }
     if rng.chance(0.2) {
-        spoil(rng, &mut head);
+        corrupt(rng, &mut head);
     }
     out.extend_from_slice(&head);
     if rng.chance(0.3) {
         out.extend_from_slice(b"Transfer-Encoding: chunked\r\n\r\n");
-        for part in body.chunks(rng.between(1, 200) as usize) {
-            out.extend([format!("{:x}\r\n", part.len()).as_bytes(), part, b"\r\n"].concat());
+        for chunk in body.chunks(rng.between(1, 200) as usize) {
+            out.extend([format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat());
         }
         out.extend_from_slice(b"0\r\n\r\n");
     } else {
-        let length = if rng.chance(0.95) { body.len() as u64 } else { number(rng) };
+        let length = if rng.chance(0.95) { body.len() as u64 } else { edge_case_u64(rng) };
         out.extend_from_slice(format!("Content-Length: {length}\r\n\r\n").as_bytes());
         out.extend_from_slice(&body);
     }
 }
 
-/// The requests read from a connection's bytes, if these come in pieces of at most `piece`.
-fn taken(stream: &[u8], piece: usize) -> Vec<String> {
+/// Parses the requests in `stream`, which reaches the parser in chunks of at most `chunk_len` bytes.
+fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
     const BODY_MAX: usize = 2000;
-    let (mut requests, mut said, mut out) = (Requests::default(), Vec::new(), Vec::new());
-    let (mut start, mut end) = (0, piece.min(stream.len()));
+    let (mut requests, mut parsed, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
+    let (mut start, mut end) = (0, chunk_len.min(stream.len()));
     loop {
         let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
         match requests.take(&mut input, &mut headers, BODY_MAX, &mut out) {
-            Front::Whole(request) => {
+            ParseResult::Complete(request) => {
                 assert!(request.body.len() <= BODY_MAX);
-                said.push(format!("{} {} {:?}", request.method, request.target, request.body));
+                parsed.push(format!("{} {} {:?}", request.method, request.target, request.body));
                 start = end - input.len();
             }
-            Front::Need(bytes) => {
+            ParseResult::Incomplete(bytes) => {
                 assert!(bytes > input.len(), "it asks for what is there");
                 if end == stream.len() {
-                    return said;
+                    return parsed;
                 }
-                end = (end + piece).min(stream.len());
+                end = (end + chunk_len).min(stream.len());
             }
-            Front::Bad(status, _) => {
-                said.push(status.to_string());
-                return said;
+            ParseResult::Invalid(status, _) => {
+                parsed.push(status.to_string());
+                return parsed;
             }
         }
     }
 }
 
-/// The same requests are read, however their bytes are cut.
-pub fn heads(rng: &mut Rng) -> bool {
+/// Checks that the parser returns the same requests however the input is split into chunks.
+pub fn fuzz_request_parser(rng: &mut Rng) -> bool {
     let mut stream = Vec::new();
     (0..rng.between(1, 4)).for_each(|_| put_request(rng, &mut stream));
-    let said = taken(&stream, stream.len().max(1));
-    assert_eq!(said, taken(&stream, rng.between(1, 300) as usize));
-    said.last().is_some_and(|last| last.len() > 3)
+    let parsed = parse_requests(&stream, stream.len().max(1));
+    assert_eq!(parsed, parse_requests(&stream, rng.between(1, 300) as usize));
+    parsed.last().is_some_and(|last| last.len() > 3)
 }
 
 fn doors() -> Doors {
-    let mut config = Config { guard: "allow".parse().expect("a word that it knows"), ..Config::default() };
+    let mut config = Config { acl_mode: "allow".parse().expect("a word that it knows"), ..Config::default() };
     config.secrets.management = "root".into();
-    let names = consul_dns::Dns::new(Arc::default(), 7, || 0);
-    Doors { consul: Some(Consul::new(0, config.into())), consul_dns: Some(names), ..Doors::default() }
+    let dns = consul_dns::Dns::new(Arc::default(), 7, || 0);
+    Doors { consul: Some(Consul::new(0, config.into())), consul_dns: Some(dns), ..Doors::default() }
 }
 
 /// The statuses of all responses. Each response must be complete.
-fn statuses(mut heard: &[u8]) -> Vec<u16> {
-    let mut all = Vec::new();
-    while !heard.is_empty() {
-        let Ok(Some(mut response)) = take_head::<HEADERS_MAX>(&mut heard) else {
-            panic!("no response: {}", heard.escape_ascii())
+fn statuses(mut input: &[u8]) -> Vec<u16> {
+    let mut codes = Vec::new();
+    while !input.is_empty() {
+        let Ok(Some(mut response)) = take_head::<HEADERS_MAX>(&mut input) else {
+            panic!("no response: {}", input.escape_ascii())
         };
         if response.status == 100 {
             continue;
         }
-        assert!(response.headers().body().is_some(), "the framing is ambiguous");
-        match response.take_body(&mut heard, 1 << 30).expect("a valid body") {
-            Body::Complete => {}
-            Body::Partial => panic!("the body is incomplete"),
-            Body::UntilClose => heard = &[], // A response to HTTP/1.0.
+        assert!(response.headers().body_framing().is_some(), "the framing is ambiguous");
+        match response.take_body(&mut input, 1 << 30).expect("a valid body") {
+            BodyStatus::Complete => {}
+            BodyStatus::Partial => panic!("the body is incomplete"),
+            BodyStatus::UntilClose => input = &[], // A response to HTTP/1.0.
         }
-        all.push(response.status);
+        codes.push(response.status);
     }
-    all
+    codes
 }
 
 /// Sends a request on the first connection, with the management token.
-fn ask(world: &mut World, request: &str, body: &str) -> Vec<u16> {
+fn send_request(world: &mut World, request: &str, body: &str) -> Vec<u16> {
     let length = body.len();
     let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: root\r\nContent-Length: {length}\r\n\r\n");
-    world.bytes(0, format!("{head}{body}").as_bytes());
-    world.settle();
-    statuses(&world.heard.remove(&0).unwrap_or_default())
+    world.send_bytes(0, format!("{head}{body}").as_bytes());
+    world.run_until_idle();
+    statuses(&world.output.remove(&0).unwrap_or_default())
 }
 
-/// One connection sends damaged requests in pieces of any size; the other must be served as usual.
-pub fn session(rng: &mut Rng) -> bool {
+/// Sends corrupted requests in random chunks on one connection, and checks that a second connection is still served.
+pub fn fuzz_session(rng: &mut Rng) -> bool {
     let mut world = World::new(doors());
     let mut stream = Vec::new();
     (0..rng.between(1, 6)).for_each(|_| put_request(rng, &mut stream));
-    [0, 1].into_iter().for_each(|slot| world.rig.connect(conn(slot), LISTENER));
-    let mut at = 0;
-    while at < stream.len() {
-        let end = (at + rng.between(1, 600) as usize).min(stream.len());
-        world.bytes(1, &stream[at..end]);
-        at = end;
+    [0, 1].into_iter().for_each(|slot| world.harness.connect(conn(slot), LISTENER));
+    let mut offset = 0;
+    while offset < stream.len() {
+        let end = (offset + rng.between(1, 600) as usize).min(stream.len());
+        world.send_bytes(1, &stream[offset..end]);
+        offset = end;
         if rng.chance(0.3) {
-            world.settle();
+            world.run_until_idle();
         }
     }
-    world.settle();
-    let said = statuses(&world.heard.remove(&1).unwrap_or_default());
+    world.run_until_idle();
+    let status_codes = statuses(&world.output.remove(&1).unwrap_or_default());
     for (request, body) in [("PUT /v1/kv/mine", "1"), ("GET /v1/kv/mine?raw", "")] {
-        assert_eq!(ask(&mut world, request, body), [200], "the other is served");
+        assert_eq!(send_request(&mut world, request, body), [200], "the other is served");
     }
     for slot in [0, 1] {
-        if !world.rig.net.closed.contains(&slot) {
-            world.rig.end(slot, Ended::Closed);
+        if !world.harness.net.closed.contains(&slot) {
+            world.harness.close(slot, CloseReason::Closed);
         }
     }
-    world.settle();
-    said.last() == Some(&200)
+    world.run_until_idle();
+    status_codes.last() == Some(&200)
 }
 
 const FILTERS: &[&str] = &[
@@ -195,23 +196,23 @@ const FILTERS: &[&str] = &[
     "Checks.Output not contains `no route` and \"k\" not in Meta",
 ];
 
-const FIELDS: &Fields = &[
-    ("Node", Shape::Text),
-    ("Meta", Shape::Map(&Shape::Text)),
+const FILTER_FIELDS: &Fields = &[
+    ("Node", FieldType::Text),
+    ("Meta", FieldType::Map(&FieldType::Text)),
     (
         "Service",
-        Shape::Struct(&[
-            ("Tags", Shape::Texts),
-            ("Port", Shape::Whole),
-            ("Connect", Shape::Bool),
-            ("Meta", Shape::Map(&Shape::Text)),
+        FieldType::Struct(&[
+            ("Tags", FieldType::StringList),
+            ("Port", FieldType::Integer),
+            ("Connect", FieldType::Bool),
+            ("Meta", FieldType::Map(&FieldType::Text)),
         ]),
     ),
-    ("Checks", Shape::List(&[("Status", Shape::Text), ("Output", Shape::Text)])),
+    ("Checks", FieldType::List(&[("Status", FieldType::Text), ("Output", FieldType::Text)])),
 ];
 
-/// If a filter is accepted, each row matches either the filter or its negation.
-pub fn filter(rng: &mut Rng) -> bool {
+/// Checks that each row matches either an accepted filter or its negation, but not both.
+pub fn fuzz_filter(rng: &mut Rng) -> bool {
     static ROWS: OnceLock<Vec<Value>> = OnceLock::new();
     let rows = ROWS.get_or_init(|| {
         let rows = [
@@ -227,16 +228,17 @@ pub fn filter(rng: &mut Rng) -> bool {
         text = (0..rng.below(12)).flat_map(|_| [rng.pick(&words), " "].concat().into_bytes()).collect();
     }
     if rng.chance(0.7) {
-        spoil(rng, &mut text);
+        corrupt(rng, &mut text);
     }
     let text = String::from_utf8_lossy(&text);
-    let Ok(filter) = Filter::new(&text, FIELDS) else { return false };
-    let opposite = Filter::new(&format!("not ({text})"), FIELDS).expect("the opposite of a filter is one");
-    assert!(rows.iter().all(|row| filter.fits(row) != opposite.fits(row)), "{text}");
+    let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
+    let negated =
+        Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the opposite of a filter is one");
+    assert!(rows.iter().all(|row| filter.matches(row) != negated.matches(row)), "{text}");
     true
 }
 
-/// Policies and agent files, as in Consul's manual.
+/// ACL policies and agent configuration files, modelled on Consul's manual.
 const RULES: &[&str] = &[
     "key_prefix \"app/\" { policy = \"write\" }\nservice \"web\" {\n  policy = \"read\"\n  intentions = \"deny\"\n}\nacl = \"read\"",
     "# An agent.\nports { http = 8500, dns = -1 }\nservice { name = \"web\", tags = [\"a\", \"b\",], weight = 0.5 }\nservice { id = \"b\" }",
@@ -244,36 +246,36 @@ const RULES: &[&str] = &[
     "{\"service\": {\"name\": \"web\", \"checks\": [{\"http\": \"http://x\", \"interval\": \"10s\"}]}}",
 ];
 
-/// Rules that are accepted mean the same when they are written as JSON.
-pub fn rules(rng: &mut Rng) -> bool {
+/// Checks that accepted HCL parses to the same value after conversion to JSON.
+pub fn fuzz_rules(rng: &mut Rng) -> bool {
     let mut text = rng.pick(RULES).as_bytes().to_vec();
-    spoil(rng, &mut text);
+    corrupt(rng, &mut text);
     let text = String::from_utf8_lossy(&text);
-    let Ok(found) = hcl::parse(&text) else { return false };
-    let json = serde_json::to_string(&found).expect("it can be written");
-    assert_eq!(hcl::parse(&json), Ok(found), "{text}");
+    let Ok(parsed) = hcl::parse(&text) else { return false };
+    let json = serde_json::to_string(&parsed).expect("it can be written");
+    assert_eq!(hcl::parse(&json), Ok(parsed), "{text}");
     true
 }
 
-/// Questions of dig and of glibc, in hexadecimal.
+/// DNS queries captured from dig and glibc, hex-encoded.
 const QUESTIONS: &str = include_str!("captured/dns.txt");
 
-/// A datagram gets one answer at most, which fits its sender's limit and has the id of the question.
-pub fn names(rng: &mut Rng) -> bool {
+/// Checks that a DNS query gets at most one response, which has the query's id and respects the size limit.
+pub fn fuzz_dns(rng: &mut Rng) -> bool {
     let lines: Vec<&str> = QUESTIONS.lines().collect();
     let mut world = World::new(doors());
-    let web = r#"{"Name":"web","Tags":["eu"],"Port":80}"#;
-    world.rig.connect(conn(0), LISTENER);
-    assert_eq!(ask(&mut world, "PUT /v1/agent/service/register", web), [200]);
+    let service_json = r#"{"Name":"web","Tags":["eu"],"Port":80}"#;
+    world.harness.connect(conn(0), LISTENER);
+    assert_eq!(send_request(&mut world, "PUT /v1/agent/service/register", service_json), [200]);
     let mut is_answered = |_| {
         let mut question: Vec<u8> = hex::decode(rng.pick(&lines)).expect("hex");
-        spoil(rng, &mut question);
-        let (mut all, from) = (Datagrams::default(), std::net::SocketAddr::from(([10, 0, 0, 1], 53)));
-        all.push(from, |out| out.extend_from_slice(&question));
-        let event = NetEvent::Datagrams { at: consul_dns::LISTENER, all: &all };
-        world.rig.edge.on_net(world.rig.now, event, &mut world.rig.net);
-        world.settle();
-        let answers = std::mem::take(&mut world.rig.net.datagrams);
+        corrupt(rng, &mut question);
+        let (mut datagrams, from) = (Datagrams::default(), std::net::SocketAddr::from(([10, 0, 0, 1], 53)));
+        datagrams.push(from, |out| out.extend_from_slice(&question));
+        let event = NetEvent::Datagrams { listener: consul_dns::LISTENER, datagrams: &datagrams };
+        world.harness.edge.on_net(world.harness.now, event, &mut world.harness.net);
+        world.run_until_idle();
+        let answers = std::mem::take(&mut world.harness.net.datagrams);
         assert!(answers.len() <= 1);
         answers.first().is_some_and(|(_, to, answer)| {
             assert!(*to == from && answer[..2] == question[..2] && answer[2] & 0x80 != 0);
@@ -281,14 +283,14 @@ pub fn names(rng: &mut Rng) -> bool {
             answer[3] & 0xf == 0
         })
     };
-    (0..20).filter(|nth| is_answered(*nth)).count() > 10
+    (0..20).filter(|index| is_answered(*index)).count() > 10
 }
 
 /// A file written by `consul snapshot save`.
 const SNAPSHOT: &[u8] = include_bytes!("captured/consul.snap");
 
-/// The import must accept any archive or return an error. Most rounds damage the contents but pack them correctly.
-pub fn snapshot(rng: &mut Rng) -> bool {
+/// Checks that the importer never panics. Most rounds corrupt the archive's contents but keep the gzip layer valid.
+pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
     static UNPACKED: OnceLock<Vec<u8>> = OnceLock::new();
     let unpacked = UNPACKED.get_or_init(|| {
         let mut text = Vec::new();
@@ -298,24 +300,26 @@ pub fn snapshot(rng: &mut Rng) -> bool {
     let mut archive = SNAPSHOT.to_vec();
     if rng.chance(0.8) {
         let mut text = unpacked.clone();
-        spoil(rng, &mut text);
-        let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
-        packer.write_all(&text).expect("memory takes it");
-        archive = packer.finish().expect("memory takes it");
+        corrupt(rng, &mut text);
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+        encoder.write_all(&text).expect("memory takes it");
+        archive = encoder.finish().expect("memory takes it");
     } else {
-        spoil(rng, &mut archive);
+        corrupt(rng, &mut archive);
     }
-    let (mut reader, mut import) =
-        (Reader::new(Importer::new("dc1", vec!["node-1".into()], false, true)), Import::default());
-    for part in archive.chunks(rng.between(1, 8000) as usize) {
-        let taken = reader.take(part);
-        reader.importer.chunk(1).into_iter().for_each(|ops| import.take(&ops));
-        if taken.is_err() {
+    let (mut reader, mut import) = (
+        ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true)),
+        CatalogImporter::default(),
+    );
+    for chunk in archive.chunks(rng.between(1, 8000) as usize) {
+        let result = reader.feed(chunk);
+        reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
+        if result.is_err() {
             break;
         }
     }
-    let is_sound = reader.check().is_ok();
-    // Also for archives with wrong checksums: the import must be safe without them.
+    let is_valid = reader.verify().is_ok();
+    // Finish the import even if a checksum is wrong, because its safety must not depend on checksums.
     drop(import.finish(reader.importer.last_index));
-    is_sound
+    is_valid
 }

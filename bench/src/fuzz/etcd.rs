@@ -1,4 +1,5 @@
-//! Input of the etcd door and the import: header blocks, JSON and data files of real clients and servers, damaged.
+//! Fuzz targets for the etcd door and importer. The inputs are corrupted HPACK blocks, JSON and data files from real clients and
+//! servers.
 
 use std::io::Read;
 use std::sync::OnceLock;
@@ -7,42 +8,43 @@ use quorate_base::Rng;
 use quorate_bolt::{Database, Error};
 use quorate_wire::{hpack, json};
 
-use super::spoil;
+use super::corrupt;
 
-/// Header blocks of etcdctl, curl and etcd; each line has those of one direction of a connection.
+/// HPACK blocks captured from etcdctl, curl and etcd. Each line holds the blocks of one direction of a connection.
 const BLOCKS: &str = include_str!("captured/hpack.txt");
 
-/// Headers that are accepted mean the same when they are encoded without compression. Their total size is bounded.
-pub fn headers(rng: &mut Rng) -> bool {
+/// Checks that the decoded headers have a bounded size and survive a round trip through an uncompressed encoding.
+pub fn fuzz_headers(rng: &mut Rng) -> bool {
     let lines: Vec<&str> = BLOCKS.lines().collect();
     let mut decoder = hpack::Decoder::default();
-    // The table belongs to the connection, so entries of one line are seen by the next.
+    // The lines share one decoder, so each line sees the dynamic table entries of the previous lines.
     let blocks: Vec<&str> = (0..3).flat_map(|_| rng.pick(&lines).split(' ')).collect();
     for block in blocks {
         let mut block: Vec<u8> = hex::decode(block).expect("hex");
         if rng.chance(0.4) {
-            spoil(rng, &mut block);
+            corrupt(rng, &mut block);
         }
-        let (mut found, mut size) = (Vec::new(), 0);
+        let (mut headers, mut size) = (Vec::new(), 0);
         let decoded = decoder.decode(&block, |name, value| {
             size += name.len() + value.len();
-            found.push((name.to_vec(), value.to_vec()));
+            headers.push((name.to_vec(), value.to_vec()));
         });
         assert!(size <= (256 << 10) + 2 * block.len().max(4096), "{size} bytes of headers");
         if decoded.is_err() {
             return false;
         }
-        let (mut plain, mut again) = (Vec::new(), Vec::new());
-        found.iter().for_each(|(name, value)| hpack::put(&mut plain, (0, name), value));
-        let mut other = hpack::Decoder::default();
-        let read = other.decode(&plain, |name, value| again.push((name.to_vec(), value.to_vec())));
-        assert!(read.is_ok() && again == found);
+        let (mut uncompressed, mut roundtrip) = (Vec::new(), Vec::new());
+        headers.iter().for_each(|(name, value)| hpack::put_header(&mut uncompressed, (0, name), value));
+        let mut fresh_decoder = hpack::Decoder::default();
+        let result = fresh_decoder
+            .decode(&uncompressed, |name, value| roundtrip.push((name.to_vec(), value.to_vec())));
+        assert!(result.is_ok() && roundtrip == headers);
     }
     true
 }
 
 /// Requests to etcd's gateway, and its responses.
-const TEXTS: &str = include_str!("captured/json.txt");
+const JSON_SAMPLES: &str = include_str!("captured/json.txt");
 
 quorate_wire::messages! {
     HEADER { 1 cluster_id u64, 2 member_id u64, 3 revision i64, 4 raft_term u64 }
@@ -59,29 +61,32 @@ quorate_wire::messages! {
     }
 }
 
-/// Text that is accepted gives a valid message, which stays the same when it is written and read again.
-pub fn text(rng: &mut Rng) -> bool {
-    let lines: Vec<&str> = TEXTS.lines().collect();
+/// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip through JSON.
+pub fn fuzz_json(rng: &mut Rng) -> bool {
+    let lines: Vec<&str> = JSON_SAMPLES.lines().collect();
     let mut text = rng.pick(&lines).as_bytes().to_vec();
     match rng.below(4) {
         0 => {}
-        // Another value in place of one: this is still JSON.
+        // Replace the value of the first field with another sample, so that the text remains JSON.
         1 => {
-            let (from, to) =
+            let (replacement, colon) =
                 (rng.pick(&lines).as_bytes(), text.iter().position(|byte| *byte == b':').unwrap_or(0));
-            text.splice(to + 1..text.len() - 1, from.iter().copied());
+            text.splice(colon + 1..text.len() - 1, replacement.iter().copied());
         }
-        _ => spoil(rng, &mut text),
+        _ => corrupt(rng, &mut text),
     }
     let mut accepted = false;
-    for value in json::values(&text) {
+    for value in json::parse_values(&text) {
         let mut message = Vec::new();
-        let Ok(Ok(())) = value.map(|value| json::read(&ALL, &value, &mut message)) else { return false };
-        assert_eq!(json::check(&ALL, &message), Ok(()));
-        let written = json::write(&ALL, &message);
-        let mut again = Vec::new();
-        json::read(&ALL, &written.parse().expect("it is JSON"), &mut again).expect("it was written here");
-        assert_eq!(json::write(&ALL, &again), written);
+        let Ok(Ok(())) = value.map(|value| json::to_protobuf(&ALL, &value, &mut message)) else {
+            return false;
+        };
+        assert_eq!(json::validate(&ALL, &message), Ok(()));
+        let json_text = json::from_protobuf(&ALL, &message);
+        let mut reencoded = Vec::new();
+        json::to_protobuf(&ALL, &json_text.parse().expect("it is JSON"), &mut reencoded)
+            .expect("it was written here");
+        assert_eq!(json::from_protobuf(&ALL, &reencoded), json_text);
         accepted = true;
     }
     accepted
@@ -94,48 +99,48 @@ const FILES: [&[u8]; 4] = [
     include_bytes!("../../../src/bolt/captured/nested.db.gz"),
 ];
 
-/// Corrects the checksum of a meta page, so that the checks after it are reached.
-fn mend(file: &mut [u8], page: usize) {
+/// Recomputes the checksum of a meta page, so that the input reaches the later checks.
+fn fix_meta_checksum(file: &mut [u8], page: usize) {
     if let Some(meta) = file.get_mut(page + 16..page + 80) {
-        let step = |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-        let sum = meta[..56].iter().fold(0xcbf2_9ce4_8422_2325, step);
-        meta[56..].copy_from_slice(&sum.to_le_bytes());
+        let step = |checksum: u64, byte: &u8| (checksum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+        let checksum = meta[..56].iter().fold(0xcbf2_9ce4_8422_2325, step);
+        meta[56..].copy_from_slice(&checksum.to_le_bytes());
     }
 }
 
-/// A file that `check` accepts can be read completely.
-pub fn data_file(rng: &mut Rng) -> bool {
-    static WHOLE: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
-    let files = WHOLE.get_or_init(|| {
+/// Checks that a file that `validate` accepts can be read completely.
+pub fn fuzz_data_file(rng: &mut Rng) -> bool {
+    static UNPACKED: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
+    let files = UNPACKED.get_or_init(|| {
         let unpack = |file: &&[u8]| {
             let mut bytes = Vec::new();
             flate2::read::GzDecoder::new(*file).read_to_end(&mut bytes).expect("a captured file");
-            bytes.truncate(bytes.len() / 1024 * 1024); // Without its checksum, which would reveal every change.
+            bytes.truncate(bytes.len() / 1024 * 1024); // Drop the trailing checksum, which would detect every change.
             bytes
         };
         FILES.iter().map(unpack).collect()
     });
     let mut file = rng.pick(files).clone();
     for _ in 0..rng.below(4) {
-        // Damage to the heads of pages and their elements finds more than damage to the data between them.
+        // Corrupting page and element headers finds more bugs than corrupting the data.
         let page = rng.below(file.len() as u64 / 1024) as usize * 1024;
-        let near = if rng.chance(0.7) { 96 } else { 1024 };
-        let at = page + rng.below(near) as usize;
+        let max_offset = if rng.chance(0.7) { 96 } else { 1024 };
+        let offset = page + rng.below(max_offset) as usize;
         match rng.below(3) {
-            0 => file[at] ^= 1 << rng.below(8),
-            1 => file[at] = *rng.pick(&[0, 1, 0x7f, 0x80, 0xff]),
+            0 => file[offset] ^= 1 << rng.below(8),
+            1 => file[offset] = *rng.pick(&[0, 1, 0x7f, 0x80, 0xff]),
             _ => {
-                let from = rng.below(file.len() as u64 / 1024) as usize * 1024;
-                file.copy_within(from..from + 1024, page);
+                let source = rng.below(file.len() as u64 / 1024) as usize * 1024;
+                file.copy_within(source..source + 1024, page);
             }
         }
     }
     if rng.chance(0.5) {
-        [0, 1024, 4096].into_iter().for_each(|page| mend(&mut file, page));
+        [0, 1024, 4096].into_iter().for_each(|page| fix_meta_checksum(&mut file, page));
     }
     let walk = || -> Result<u64, Error> {
         let mut database = Database::open(&file[..])?;
-        let keys = database.check()?;
+        let keys = database.validate()?;
         let (mut names, mut count) = (Vec::new(), 0);
         let mut root = database.root().expect("it was checked");
         while let Some(entry) = root.next().expect("it was checked") {

@@ -1,27 +1,27 @@
-//! Connections with their output, and the frames between the nodes.
+//! Buffered connections, and the format of the frames that nodes exchange.
 
 use quorate_base::ConnId;
 use quorate_base::ports::Net;
 
-/// A connection to a client or a node: its output, and the beginning of an incomplete frame.
+/// The input and output buffers of a connection to a client or a peer.
 #[derive(Default)]
 pub struct Link {
     pub out: Vec<u8>,
-    pub part: Vec<u8>,
+    pub partial_frame: Vec<u8>,
     pub generation: u32,
     sending: bool,
     dirty: bool,
-    /// More output has gathered during a send.
-    behind: bool,
+    /// Whether more output was queued while a send was in flight.
+    has_backlog: bool,
 }
 
-/// Connections by slot.
+/// All connections, indexed by slot.
 #[derive(Default)]
 pub struct Links {
     slots: Vec<Option<Link>>,
     dirty: Vec<ConnId>,
-    behind: usize,
-    spare: Vec<Vec<u8>>,
+    backlog_count: usize,
+    spare_buffers: Vec<Vec<u8>>,
 }
 
 impl Links {
@@ -33,25 +33,25 @@ impl Links {
         self.slots[slot] = Some(Link { generation: conn.generation, ..Link::default() });
     }
 
-    /// Whether output waits for a send that is not finished.
-    pub fn awaits_sent(&self) -> bool {
-        self.behind > 0
+    /// Whether any connection has output queued behind an unfinished send.
+    pub fn has_backlog(&self) -> bool {
+        self.backlog_count > 0
     }
 
     pub fn close(&mut self, conn: ConnId) {
-        self.behind -= usize::from(self.at(conn).is_some_and(|link| link.behind));
+        self.backlog_count -= usize::from(self.get_mut(conn).is_some_and(|link| link.has_backlog));
         self.slots[conn.slot as usize] = None;
     }
 
-    fn at(&mut self, conn: ConnId) -> Option<&mut Link> {
+    fn get_mut(&mut self, conn: ConnId) -> Option<&mut Link> {
         self.slots.get_mut(conn.slot as usize)?.as_mut().filter(|link| link.generation == conn.generation)
     }
 
-    pub fn part(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
-        self.at(conn).map(|link| &mut link.part)
+    pub fn partial_frame(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
+        self.get_mut(conn).map(|link| &mut link.partial_frame)
     }
 
-    /// The buffer for this connection's output.
+    /// Returns the connection's output buffer and marks the connection for the next flush.
     pub fn out(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
         let link = self.slots.get_mut(conn.slot as usize)?.as_mut()?;
         if link.generation != conn.generation {
@@ -60,76 +60,86 @@ impl Links {
         if !std::mem::replace(&mut link.dirty, true) {
             self.dirty.push(conn);
             if link.out.capacity() == 0 {
-                link.out = self.spare.pop().unwrap_or_default();
+                link.out = self.spare_buffers.pop().unwrap_or_default();
             }
         }
         Some(&mut link.out)
     }
 
     pub fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        self.spare.push(buffer);
-        let Some(link) = self.at(conn) else { return };
+        self.spare_buffers.push(buffer);
+        let Some(link) = self.get_mut(conn) else { return };
         link.sending = false;
-        let was_behind = std::mem::take(&mut link.behind);
+        let had_backlog = std::mem::take(&mut link.has_backlog);
         if !link.out.is_empty() && !link.dirty {
             link.dirty = true;
             self.dirty.push(conn);
         }
-        self.behind -= usize::from(was_behind);
+        self.backlog_count -= usize::from(had_backlog);
     }
 
-    /// One send per connection, with everything that has gathered.
+    /// Sends the queued output of each connection that has no send in flight.
     pub fn flush(&mut self, net: &mut impl Net) {
         for conn in std::mem::take(&mut self.dirty) {
-            let Some(link) = self.at(conn) else { continue };
+            let Some(link) = self.get_mut(conn) else { continue };
             link.dirty = false;
             if !link.sending && !link.out.is_empty() {
                 link.sending = true;
                 net.send(conn, std::mem::take(&mut link.out));
-            } else if !link.out.is_empty() && !std::mem::replace(&mut link.behind, true) {
-                self.behind += 1;
+            } else if !link.out.is_empty() && !std::mem::replace(&mut link.has_backlog, true) {
+                self.backlog_count += 1;
             }
         }
     }
 }
 
-/// A frame between two nodes: `length u32 | say u32 | number u64 | payload`.
+/// The type of a peer frame. The frame layout is `length u32 | kind u32 | number u64 | payload`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
-pub enum Say {
-    /// To the leader: the number of the node that has connected.
+pub enum MessageKind {
+    /// Follower to leader, after connecting. `number` is the follower's node id.
     Hello = 1,
-    /// To the leader: commands from the sender's clients. The number is their count.
+    /// Follower to leader: commands from the follower's clients. `number` is their count.
     Forward = 2,
-    /// To the leader: everything up to this index is on the sender's disk.
+    /// Follower to leader: the follower's log is durable up to index `number`.
     Durable = 3,
-    /// To the leader: the sender has received reads. The leader answers with the same number; the two are a quorum.
-    Ask = 4,
-    /// From the leader: it has received reads. A follower echoes this frame.
-    Probe = 5,
-    /// From the leader: the answer to `Ask`.
-    Read = 6,
-    /// From the leader: a batch; the number is the index up to which all is decided.
+    /// Follower to leader: the follower has pending reads. The leader echoes `number`, and the two nodes form a quorum.
+    ReadIndex = 4,
+    /// Leader to follower: the leader has pending reads. The follower echoes this frame.
+    ReadRound = 5,
+    /// Leader to follower: the response to `ReadIndex`.
+    ReadIndexResponse = 6,
+    /// Leader to follower: a batch. `number` is the commit index.
     Append = 7,
-    /// From the leader: the index up to which all is decided.
-    Decided = 8,
+    /// Leader to follower: `number` is the commit index.
+    Committed = 8,
 }
 
-const ALL: [Say; 8] =
-    [Say::Hello, Say::Forward, Say::Durable, Say::Ask, Say::Probe, Say::Read, Say::Append, Say::Decided];
-const HEAD: usize = 16;
+const ALL_KINDS: [MessageKind; 8] = [
+    MessageKind::Hello,
+    MessageKind::Forward,
+    MessageKind::Durable,
+    MessageKind::ReadIndex,
+    MessageKind::ReadRound,
+    MessageKind::ReadIndexResponse,
+    MessageKind::Append,
+    MessageKind::Committed,
+];
+const HEADER_LEN: usize = 16;
 
-pub fn put(out: &mut Vec<u8>, say: Say, number: u64, payload: &[u8]) {
+pub fn put_frame(out: &mut Vec<u8>, kind: MessageKind, number: u64, payload: &[u8]) {
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
-    out.extend_from_slice(&(say as u32).to_le_bytes());
+    out.extend_from_slice(&(kind as u32).to_le_bytes());
     out.extend_from_slice(&number.to_le_bytes());
     out.extend_from_slice(payload);
 }
 
-pub fn take<'a>(input: &mut &'a [u8]) -> Option<(Say, u64, &'a [u8])> {
-    let (head, rest) = input.split_first_chunk::<HEAD>()?;
-    let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let (payload, tail) = rest.split_at_checked(word(0) as usize)?;
+pub fn take_frame<'a>(input: &mut &'a [u8]) -> Option<(MessageKind, u64, &'a [u8])> {
+    let (header, rest) = input.split_first_chunk::<HEADER_LEN>()?;
+    let u32_at = |offset: usize| {
+        u32::from_le_bytes([header[offset], header[offset + 1], header[offset + 2], header[offset + 3]])
+    };
+    let (payload, tail) = rest.split_at_checked(u32_at(0) as usize)?;
     *input = tail;
-    Some((ALL[word(4) as usize - 1], u64::from(word(8)) | u64::from(word(12)) << 32, payload))
+    Some((ALL_KINDS[u32_at(4) as usize - 1], u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32, payload))
 }

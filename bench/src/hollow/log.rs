@@ -1,84 +1,85 @@
-//! The log: one file that is used over and over. Each batch is written beside a frame of one page, as in the server.
+//! The log, stored in one file that is overwritten circularly. As in the server, each batch is written together with a one-page
+//! frame.
 
 use std::collections::VecDeque;
 
 use quorate_base::ports::{Disk, File};
-use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE, sum};
-use quorate_journal::{BATCH_HEAD, Batch, Builder};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
+use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchBuilder};
 
 pub const FILE: File = File::Segment(0);
-/// A power of two: frames come first, then batches.
-pub const BYTES: u64 = 64 << 20;
-const FRAMES: u64 = 1024;
-const PAGES: u64 = BYTES / PAGE as u64;
+/// The size of the log file, a power of two. The first `FRAMES` pages hold frames, and the rest holds batches.
+pub const FILE_BYTES: u64 = 64 << 20;
+const FRAME_SLOTS: u64 = 1024;
+const FILE_PAGES: u64 = FILE_BYTES / PAGE as u64;
 
 #[derive(Default)]
 pub struct Log {
-    pub last: Index,
+    pub last_index: Index,
     chain: Chain,
-    /// Where the next batch goes.
-    page: u64,
-    /// Batches that are being written, and how many writes of each are outstanding.
-    flight: VecDeque<(Index, u8)>,
+    /// The page at which the next batch is written.
+    next_page: u64,
+    /// The batches that are being written, each with its number of outstanding writes.
+    in_flight: VecDeque<(Index, u8)>,
     pub durable: Index,
-    /// The batches after `decided`.
+    /// The batches after `committed`.
     pub batches: VecDeque<Batch>,
-    pub decided: Index,
+    pub committed: Index,
 }
 
 impl Log {
     pub fn seal(&mut self, commands: &[u8], count: u32, now: Nanos, disk: &mut impl Disk) -> Block {
-        let mut builder = Builder::with_capacity(BATCH_HEAD + commands.len());
+        let mut builder = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + commands.len());
         builder.push(commands, count);
-        let batch = builder.seal(ClusterId(1), Epoch(1), self.last.next(), self.chain, 0, 0, now);
+        let batch = builder.seal(ClusterId(1), Epoch(1), self.last_index.next(), self.chain, 0, 0, now);
         let block = batch.block().clone();
         self.append(batch, disk);
         block
     }
 
     /// Appends a batch on a follower, with the server's checks.
-    pub fn take(&mut self, bytes: &[u8], disk: &mut impl Disk) {
-        let batch = Batch::open(Block::copy_of(bytes)).expect("the leader seals whole batches");
-        assert!(batch.index() == self.last.next() && batch.head().prev == self.chain);
+    pub fn append_replicated(&mut self, bytes: &[u8], disk: &mut impl Disk) {
+        let batch = Batch::from_block(Block::from_slice(bytes)).expect("the leader seals whole batches");
+        assert!(batch.index() == self.last_index.next() && batch.header().prev == self.chain);
         self.append(batch, disk);
     }
 
     fn append(&mut self, batch: Batch, disk: &mut impl Disk) {
         let block = batch.block().clone();
         let pages = (block.padded().len() / PAGE) as u64;
-        if self.page < FRAMES || self.page + pages > PAGES {
-            self.page = FRAMES;
+        if self.next_page < FRAME_SLOTS || self.next_page + pages > FILE_PAGES {
+            self.next_page = FRAME_SLOTS;
         }
-        (self.last, self.chain) = (batch.index(), batch.chain());
+        (self.last_index, self.chain) = (batch.index(), batch.chain());
         let mut frame = BlockMut::zeroed(PAGE);
-        frame.bytes_mut()[8..8 + BATCH_HEAD].copy_from_slice(&block[..BATCH_HEAD]);
-        let crc = sum::crc32c(&frame.bytes()[8..]);
+        frame.bytes_mut()[8..8 + BATCH_HEADER_BYTES].copy_from_slice(&block[..BATCH_HEADER_BYTES]);
+        let crc = checksum::crc32c(&frame.bytes()[8..]);
         frame.bytes_mut()[..4].copy_from_slice(&crc.to_le_bytes());
-        disk.write(self.last.0, FILE, self.page * PAGE as u64, block);
-        disk.write(self.last.0, FILE, self.last.0 % FRAMES * PAGE as u64, frame.freeze());
-        self.page += pages;
-        self.flight.push_back((self.last, 2));
+        disk.write(self.last_index.0, FILE, self.next_page * PAGE as u64, block);
+        disk.write(self.last_index.0, FILE, self.last_index.0 % FRAME_SLOTS * PAGE as u64, frame.freeze());
+        self.next_page += pages;
+        self.in_flight.push_back((self.last_index, 2));
         self.batches.push_back(batch);
     }
 
-    /// Returns whether more is durable than before.
+    /// Records a completed write. Returns whether the durable index advanced.
     pub fn on_written(&mut self, index: u64) -> bool {
-        let before = self.durable;
-        let first = self.flight.front().expect("a write is out").0.0;
-        self.flight[(index - first) as usize].1 -= 1;
-        while let Some((index, 0)) = self.flight.front().copied() {
-            self.flight.pop_front();
+        let durable_before = self.durable;
+        let first_index = self.in_flight.front().expect("a write is out").0.0;
+        self.in_flight[(index - first_index) as usize].1 -= 1;
+        while let Some((index, 0)) = self.in_flight.front().copied() {
+            self.in_flight.pop_front();
             self.durable = index;
         }
-        self.durable > before
+        self.durable > durable_before
     }
 
-    /// The next batch up to `upto` whose clients have no answer yet.
-    pub fn next_decided(&mut self, upto: Index) -> Option<Batch> {
-        if self.decided >= upto.min(self.last) {
+    /// Removes and returns the oldest retained batch, if its index is at most `commit_index`.
+    pub fn pop_committed(&mut self, commit_index: Index) -> Option<Batch> {
+        if self.committed >= commit_index.min(self.last_index) {
             return None;
         }
-        self.decided = self.decided.next();
+        self.committed = self.committed.next();
         self.batches.pop_front()
     }
 }

@@ -6,12 +6,12 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Ended, Kind, Verdict};
-use crate::words::ReadMode;
+use crate::types::ReadMode;
+use crate::wire::{FinishedOp, OpKind, Verdict};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Deed {
+pub enum HistoryOp {
     Write,
     /// A read that must reflect every write acknowledged before it began.
     Read,
@@ -28,11 +28,11 @@ pub enum Outcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
+pub struct HistoryEntry {
     pub client: u32,
-    pub op: Deed,
+    pub op: HistoryOp,
     pub key: u64,
-    /// The stamp of the value, unique in the run; 0: the key did not exist.
+    /// The stamp that identifies the value uniquely within the run, or 0 if the key did not exist.
     pub value: u64,
     pub start_ns: u64,
     /// When the client learned the outcome, or gave up.
@@ -43,56 +43,58 @@ pub struct Line {
     pub revision: u64,
 }
 
-/// Writes one thread's part of the history. After a write error the run goes on without it, and `finish` returns the
+/// Writes one thread's part of the history. After a write error, recording stops but the run continues, and `finish` returns the
 /// error.
-pub struct Scribe {
+pub struct HistoryWriter {
     out: BufWriter<File>,
-    read: Deed,
-    text: Vec<u8>,
-    failed: Option<io::Error>,
+    read_op: HistoryOp,
+    buf: Vec<u8>,
+    error: Option<io::Error>,
 }
 
-impl Scribe {
-    pub fn create(path: &Path, mode: ReadMode) -> io::Result<Scribe> {
-        let read = if mode == ReadMode::Local { Deed::LocalRead } else { Deed::Read };
+impl HistoryWriter {
+    pub fn create(path: &Path, mode: ReadMode) -> io::Result<HistoryWriter> {
+        let read_op = if mode == ReadMode::Local { HistoryOp::LocalRead } else { HistoryOp::Read };
         let out = BufWriter::with_capacity(1 << 20, File::create(path)?);
-        Ok(Scribe { out, read, text: Vec::with_capacity(256), failed: None })
+        Ok(HistoryWriter { out, read_op, buf: Vec::with_capacity(256), error: None })
     }
 
-    pub fn on_end(&mut self, ended: &Ended) {
-        if self.failed.is_some() {
+    pub fn on_end(&mut self, finished: &FinishedOp) {
+        if self.error.is_some() {
             return;
         }
-        let line = Line {
-            client: ended.client,
-            op: match ended.op.kind {
-                Kind::Write => Deed::Write,
-                Kind::Read => self.read,
-                Kind::Audit => Deed::Read,
-                // Values of the preparation are overwritten before the first read.
-                Kind::Root | Kind::Create | Kind::Rmw | Kind::Guard | Kind::Scan => return,
+        let entry = HistoryEntry {
+            client: finished.client,
+            op: match finished.op.kind {
+                OpKind::Write => HistoryOp::Write,
+                OpKind::Read => self.read_op,
+                OpKind::VerifyRead => HistoryOp::Read,
+                // Values written during set-up are overwritten before the first read.
+                OpKind::CreateRoot | OpKind::Create | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {
+                    return;
+                }
             },
-            key: ended.op.key,
-            value: if ended.op.kind.is_read() { ended.stamp } else { ended.op.stamp },
-            start_ns: ended.sent,
-            end_ns: ended.now,
-            outcome: match ended.verdict {
+            key: finished.op.key,
+            value: if finished.op.kind.is_read() { finished.stamp } else { finished.op.stamp },
+            start_ns: finished.sent_at,
+            end_ns: finished.finished_at,
+            outcome: match finished.verdict {
                 Verdict::Ok => Outcome::Ok,
-                Verdict::Failed(_) | Verdict::Later(_) => Outcome::Fail,
+                Verdict::Failed(_) | Verdict::Retry(_) => Outcome::Fail,
                 Verdict::Unknown(_) => Outcome::Unknown,
             },
-            revision: ended.revision,
+            revision: finished.revision,
         };
-        self.text.clear();
-        let written = serde_json::to_writer(&mut self.text, &line).map_err(io::Error::from).and_then(|()| {
-            self.text.push(b'\n');
-            self.out.write_all(&self.text)
+        self.buf.clear();
+        let result = serde_json::to_writer(&mut self.buf, &entry).map_err(io::Error::from).and_then(|()| {
+            self.buf.push(b'\n');
+            self.out.write_all(&self.buf)
         });
-        self.failed = written.err();
+        self.error = result.err();
     }
 
     pub fn finish(mut self) -> io::Result<()> {
-        match self.failed.take() {
+        match self.error.take() {
             Some(error) => Err(error),
             None => self.out.flush(),
         }

@@ -1,26 +1,26 @@
 //! Converts the history of one key for the linearizability search of `quorate_checker`.
 
-use quorate_checker::{Ask, Operation, Refusal, Reply, linearizable};
+use quorate_checker::{CheckError, Operation, RegisterOp, Reply, check_linearizable};
 
-use crate::check::history::{Deed, Line, Outcome};
+use crate::check::history::{HistoryEntry, HistoryOp, Outcome};
 
 /// The search gives up after this many states.
 const STATES_MAX: usize = 300_000;
 
 /// Checks the history of one key. Ignores failed operations and local reads. Unknown writes may or may not have taken effect.
-pub fn judge(lines: &[Line]) -> Result<(), Box<Refusal>> {
-    linearizable(&lines.iter().filter_map(operation).collect::<Vec<_>>(), STATES_MAX)
+pub fn check_key_history(entries: &[HistoryEntry]) -> Result<(), Box<CheckError>> {
+    check_linearizable(&entries.iter().filter_map(to_operation).collect::<Vec<_>>(), STATES_MAX)
 }
 
-fn operation(line: &Line) -> Option<Operation> {
-    let (ask, before) = match (line.op, line.outcome) {
-        (Deed::Write, Outcome::Ok | Outcome::Unknown) => (Ask::Write(line.value), None),
-        (Deed::Read, Outcome::Ok) => (Ask::Read, Some(line.value)),
+fn to_operation(entry: &HistoryEntry) -> Option<Operation> {
+    let (request, read_value) = match (entry.op, entry.outcome) {
+        (HistoryOp::Write, Outcome::Ok | Outcome::Unknown) => (RegisterOp::Write(entry.value), None),
+        (HistoryOp::Read, Outcome::Ok) => (RegisterOp::Read, Some(entry.value)),
         _ => return None,
     };
-    let end = (line.outcome == Outcome::Ok).then_some(line.end_ns);
-    let reply = end.map(|_| Reply { before, revision: line.revision });
-    Some(Operation { client: line.client, register: 0, ask, start: line.start_ns, end, reply })
+    let end = (entry.outcome == Outcome::Ok).then_some(entry.end_ns);
+    let reply = end.map(|_| Reply { previous: read_value, revision: entry.revision });
+    Some(Operation { client: entry.client, register: 0, request, start: entry.start_ns, end, reply })
 }
 
 #[cfg(test)]
@@ -29,65 +29,75 @@ mod tests {
 
     use super::*;
 
-    fn line(op: Deed, value: u64, start_ns: u64, end_ns: u64, outcome: Outcome) -> Line {
-        Line { client: 0, op, key: 1, value, start_ns, end_ns, outcome, revision: 0 }
+    fn entry(op: HistoryOp, value: u64, start_ns: u64, end_ns: u64, outcome: Outcome) -> HistoryEntry {
+        HistoryEntry { client: 0, op, key: 1, value, start_ns, end_ns, outcome, revision: 0 }
     }
 
-    fn write(value: u64, from: u64, to: u64) -> Line {
-        line(Deed::Write, value, from, to, Outcome::Ok)
+    fn write(value: u64, start_ns: u64, end_ns: u64) -> HistoryEntry {
+        entry(HistoryOp::Write, value, start_ns, end_ns, Outcome::Ok)
     }
 
-    fn read(value: u64, from: u64, to: u64) -> Line {
-        line(Deed::Read, value, from, to, Outcome::Ok)
+    fn read(value: u64, start_ns: u64, end_ns: u64) -> HistoryEntry {
+        entry(HistoryOp::Read, value, start_ns, end_ns, Outcome::Ok)
     }
 
     #[test]
     fn known_good_histories() {
-        for good in [
+        for history in [
             vec![],
             vec![read(0, 0, 1)],
             vec![write(1, 0, 10), read(0, 1, 2), read(1, 3, 4)],
             vec![write(1, 0, 10), write(2, 0, 10), read(2, 11, 12), read(2, 13, 14)],
             vec![
                 write(1, 0, 10),
-                line(Deed::Write, 2, 20, 21, Outcome::Unknown),
+                entry(HistoryOp::Write, 2, 20, 21, Outcome::Unknown),
                 read(1, 22, 23),
                 read(2, 50, 60),
             ],
-            vec![write(1, 0, 10), line(Deed::Write, 2, 20, 21, Outcome::Unknown), read(1, 50, 60)],
+            vec![write(1, 0, 10), entry(HistoryOp::Write, 2, 20, 21, Outcome::Unknown), read(1, 50, 60)],
         ] {
-            assert!(judge(&good).is_ok(), "{good:?}");
+            assert!(check_key_history(&history).is_ok(), "{history:?}");
         }
     }
 
     #[test]
     fn known_bad_histories() {
-        for bad in [
+        for history in [
             vec![read(7, 0, 1)],
             vec![write(1, 0, 1), read(0, 2, 3)],
             vec![write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)],
             vec![write(1, 0, 10), read(1, 1, 2), read(0, 3, 4)],
             vec![write(1, 0, 10), write(2, 0, 10), read(2, 11, 12), read(1, 13, 14)],
-            vec![write(1, 0, 1), line(Deed::Write, 2, 2, 3, Outcome::Unknown), read(2, 4, 5), read(1, 6, 7)],
+            vec![
+                write(1, 0, 1),
+                entry(HistoryOp::Write, 2, 2, 3, Outcome::Unknown),
+                read(2, 4, 5),
+                read(1, 6, 7),
+            ],
         ] {
-            assert!(judge(&bad).is_err_and(|why| matches!(*why, Refusal::NotLinearizable { .. })), "{bad:?}");
+            assert!(
+                check_key_history(&history)
+                    .is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })),
+                "{history:?}"
+            );
         }
     }
 
     #[test]
     fn a_long_history_of_a_real_register_is_accepted() {
         let mut rng = Rng::new(5);
-        let (mut value, mut lines) = (0, Vec::new());
-        // A write or read takes effect at time `at * 10` and lasts around it, so neighbours overlap.
-        for at in 1..2_000u64 {
-            let (from, to) = (at * 10 - rng.below(25).min(at * 10), at * 10 + rng.below(25));
+        let (mut value, mut entries) = (0, Vec::new());
+        // Each operation takes effect at time `step * 10`. Its interval extends to both sides, so neighbouring operations
+        // overlap.
+        for step in 1..2_000u64 {
+            let (start_ns, end_ns) = (step * 10 - rng.below(25).min(step * 10), step * 10 + rng.below(25));
             if rng.chance(0.3) {
-                value = at;
-                lines.push(write(at, from, to));
+                value = step;
+                entries.push(write(step, start_ns, end_ns));
             } else {
-                lines.push(read(value, from, to));
+                entries.push(read(value, start_ns, end_ns));
             }
         }
-        assert!(judge(&lines).is_ok());
+        assert!(check_key_history(&entries).is_ok());
     }
 }

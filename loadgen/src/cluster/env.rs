@@ -1,4 +1,4 @@
-//! Describes this machine as far as figures depend on it. Results are published, so it has no host name and no path.
+//! Collects the machine properties that affect benchmark results. Host names and paths are omitted because results are published.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 
 use crate::cluster::procfs;
 
-/// Boot options that affect figures. Others could identify the host.
-const BOOT: [&str; 10] = [
+/// The kernel boot options that affect results. Other options are omitted because they could identify the host.
+const BOOT_OPTIONS: [&str; 10] = [
     "mitigations",
     "isolcpus",
     "nohz_full",
@@ -33,111 +33,119 @@ const SYSCTLS: [&str; 9] = [
     "kernel/io_uring_disabled",
 ];
 
-pub fn json(data: &Path) -> Value {
+pub fn describe(data_dir: &Path) -> Value {
     let info = read("/proc/cpuinfo");
-    let of_cpu = |name: &str| {
+    let cpu_field = |name: &str| {
         info.lines()
             .find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'))
             .map(|value| value.trim().to_string())
     };
-    let flags = of_cpu("flags").unwrap_or_default();
+    let flags = cpu_field("flags").unwrap_or_default();
     json!({
         "kernel": read("/proc/sys/kernel/osrelease"),
         "boot_options": boot_options(&read("/proc/cmdline")),
         "cpu": {
-            "model": of_cpu("model name"),
+            "model": cpu_field("model name"),
             "online": std::thread::available_parallelism().map(usize::from).ok(),
-            "mhz": of_cpu("cpu MHz"),
-            "cache": of_cpu("cache size"),
+            "mhz": cpu_field("cpu MHz"),
+            "cache": cpu_field("cache size"),
             "virtual": flags.split(' ').any(|flag| flag == "hypervisor"),
             "smt": read("/sys/devices/system/cpu/smt/active"),
             "governor": read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
             "mitigations": mitigations(),
         },
-        "memory_kb": kb("MemTotal:"),
-        "swap_kb": kb("SwapTotal:"),
+        "memory_kb": meminfo_kb("MemTotal:"),
+        "swap_kb": meminfo_kb("SwapTotal:"),
         "numa_nodes": read("/sys/devices/system/node/online"),
         "huge_pages": read("/sys/kernel/mm/transparent_hugepage/enabled"),
         "clock_source": read("/sys/devices/system/clocksource/clocksource0/current_clocksource"),
-        "disk": disk(data),
+        "disk": disk_info(data_dir),
         "limits": limits(&read("/proc/self/limits")),
         "sysctls": SYSCTLS.iter().map(|name| ((*name).to_string(), json!(read(format!("/proc/sys/{name}")))))
             .collect::<Map<_, _>>(),
         "container": { "cpu": read("/sys/fs/cgroup/cpu.max"), "memory": read("/sys/fs/cgroup/memory.max") },
-        "cpu_time_stolen_percent": stolen(&read("/proc/stat")),
+        "cpu_time_stolen_percent": steal_percent(&read("/proc/stat")),
     })
 }
 
-/// Returns an empty string if there is no such file.
+/// Returns the trimmed contents of a file, or an empty string if the file cannot be read.
 fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_string()
 }
 
-fn kb(name: &str) -> Option<u64> {
+fn meminfo_kb(name: &str) -> Option<u64> {
     let info = read("/proc/meminfo");
     info.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 
 fn boot_options(line: &str) -> Vec<&str> {
-    line.split_whitespace().filter(|word| BOOT.contains(&word.split('=').next().unwrap_or(word))).collect()
+    line.split_whitespace()
+        .filter(|word| BOOT_OPTIONS.contains(&word.split('=').next().unwrap_or(word)))
+        .collect()
 }
 
 fn mitigations() -> Map<String, Value> {
-    let Ok(list) = fs::read_dir("/sys/devices/system/cpu/vulnerabilities") else { return Map::new() };
-    let mut all: Vec<_> = list.flatten().map(|file| file.path()).collect();
-    all.sort();
+    let Ok(entries) = fs::read_dir("/sys/devices/system/cpu/vulnerabilities") else { return Map::new() };
+    let mut paths: Vec<_> = entries.flatten().map(|file| file.path()).collect();
+    paths.sort();
     let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
-    all.iter().filter_map(|path| Some((name(path)?, json!(read(path))))).collect()
+    paths.iter().filter_map(|path| Some((name(path)?, json!(read(path))))).collect()
 }
 
-fn disk(data: &Path) -> Value {
-    let Some(numbers) = procfs::disk_of(data) else { return json!({ "file_system": mount(data) }) };
-    let block = format!("/sys/dev/block/{numbers}");
+fn disk_info(data_dir: &Path) -> Value {
+    let Some(device_id) = procfs::device_id(data_dir) else {
+        return json!({ "file_system": mount_info(data_dir) });
+    };
+    let device_path = format!("/sys/dev/block/{device_id}");
     // A partition uses the queue of its disk.
-    let whole = if Path::new(&block).join("queue").exists() { block } else { format!("{block}/..") };
-    let queue = |name: &str| read(format!("{whole}/queue/{name}"));
+    let disk_path = if Path::new(&device_path).join("queue").exists() {
+        device_path
+    } else {
+        format!("{device_path}/..")
+    };
+    let queue = |name: &str| read(format!("{disk_path}/queue/{name}"));
     json!({
-        "model": read(format!("{whole}/device/model")),
-        "size_bytes": read(format!("{whole}/size")).parse::<u64>().ok().map(|sectors| sectors * 512),
+        "model": read(format!("{disk_path}/device/model")),
+        "size_bytes": read(format!("{disk_path}/size")).parse::<u64>().ok().map(|sectors| sectors * 512),
         "rotational": queue("rotational"),
         "write_cache": queue("write_cache"),
         "fua": queue("fua"),
         "scheduler": queue("scheduler"),
-        "file_system": mount(data),
+        "file_system": mount_info(data_dir),
     })
 }
 
 /// Type and options of the file system that holds a path.
-fn mount(data: &Path) -> Value {
-    let path = fs::canonicalize(data).unwrap_or_else(|_| data.to_path_buf());
+fn mount_info(data_dir: &Path) -> Value {
+    let path = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_path_buf());
     let mounts = read("/proc/self/mounts");
-    let best = mounts
+    let longest_match = mounts
         .lines()
         .filter_map(|line| {
             let fields: Vec<&str> = line.split(' ').collect();
-            let [_, at, kind, options, ..] = fields[..] else { return None };
-            path.starts_with(at).then_some((at.len(), kind, options))
+            let [_, mount_point, kind, options, ..] = fields[..] else { return None };
+            path.starts_with(mount_point).then_some((mount_point.len(), kind, options))
         })
         .max_by_key(|(length, ..)| *length);
-    best.map_or(Value::Null, |(_, kind, options)| json!({ "type": kind, "options": options }))
+    longest_match.map_or(Value::Null, |(_, kind, options)| json!({ "type": kind, "options": options }))
 }
 
 fn limits(text: &str) -> Value {
-    let soft = |name: &str| {
+    let soft_limit = |name: &str| {
         text.lines()
             .find_map(|line| line.strip_prefix(name))
             .and_then(|rest| rest.split_whitespace().next())
             .map(str::to_string)
     };
-    json!({ "open_files": soft("Max open files"), "locked_memory_bytes": soft("Max locked memory") })
+    json!({ "open_files": soft_limit("Max open files"), "locked_memory_bytes": soft_limit("Max locked memory") })
 }
 
 /// The percentage of CPU time since boot that the hypervisor gave to other guests.
-fn stolen(stat: &str) -> Option<f64> {
+fn steal_percent(stat: &str) -> Option<f64> {
     let fields: Vec<f64> =
         stat.lines().next()?.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
-    let all: f64 = fields.iter().take(8).sum();
-    (all > 0.0).then(|| (fields.get(7).copied().unwrap_or(0.0) / all * 10_000.0).round() / 100.0)
+    let total: f64 = fields.iter().take(8).sum();
+    (total > 0.0).then(|| (fields.get(7).copied().unwrap_or(0.0) / total * 10_000.0).round() / 100.0)
 }
 
 #[cfg(test)]
@@ -146,12 +154,12 @@ mod tests {
 
     #[test]
     fn the_machine_is_described_without_its_name() {
-        let env = json(Path::new("."));
+        let env = describe(Path::new("."));
         assert!(env["memory_kb"].as_u64().is_some_and(|kb| kb > 1000), "{env}");
         assert!(!env["kernel"].as_str().unwrap_or_default().is_empty());
         let host = read("/proc/sys/kernel/hostname");
         assert!(host.len() < 4 || !env.to_string().contains(&host), "{host}");
         assert_eq!(boot_options("root=/dev/vda quiet mitigations=off ro"), ["mitigations=off"]);
-        assert_eq!(stolen("cpu  50 0 40 0 0 0 0 10 0 0"), Some(10.0));
+        assert_eq!(steal_percent("cpu  50 0 40 0 0 0 0 10 0 0"), Some(10.0));
     }
 }

@@ -10,15 +10,15 @@ use quorate_wire::response::read_to_close;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::wire::access::Access;
+use crate::types::Protocol;
+use crate::wire::access::SecurityConfig;
 use crate::wire::consul::agent::token_header;
-use crate::words::Protocol;
 
-const PATIENCE: Duration = Duration::from_secs(2);
-const ELECTION: Duration = Duration::from_secs(20);
-const ANSWER_MAX: u64 = 4 << 20;
+const TIMEOUT: Duration = Duration::from_secs(2);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_MAX: u64 = 4 << 20;
 
-/// One server of a plan.
+/// A server under test.
 #[derive(Clone, Debug, Serialize)]
 pub struct Node {
     pub id: u64,
@@ -26,75 +26,80 @@ pub struct Node {
     pub address: SocketAddr,
     /// The admin port of a quorate node.
     pub admin: Option<SocketAddr>,
-    /// The Consul agent beside a DNS server.
+    /// The HTTP address of the Consul agent, if `address` is a DNS port.
     pub agent: Option<SocketAddr>,
 }
 
-/// Returns the leader; waits for an election in progress.
-pub fn leader(target: Protocol, nodes: &[Node], access: &Access) -> Result<Node, String> {
-    if let [only] = nodes {
-        return Ok(only.clone());
+/// Returns the leader, waiting up to `ELECTION_TIMEOUT` for one to be elected.
+pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) -> Result<Node, String> {
+    if let [node] = nodes {
+        return Ok(node.clone());
     }
-    let until = Instant::now() + ELECTION;
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
-        if let Some(node) = nodes.iter().find(|node| leads(target, node, access)) {
+        if let Some(node) = nodes.iter().find(|node| is_leader(target, node, access)) {
             return Ok(node.clone());
         }
-        if Instant::now() > until {
-            return Err(format!("no server reported itself as leader within {} s", ELECTION.as_secs()));
+        if Instant::now() > deadline {
+            return Err(format!(
+                "no server reported itself as leader within {} s",
+                ELECTION_TIMEOUT.as_secs()
+            ));
         }
         thread::sleep(Duration::from_millis(100));
     }
 }
 
-fn leads(target: Protocol, node: &Node, access: &Access) -> bool {
+fn is_leader(target: Protocol, node: &Node, access: &SecurityConfig) -> bool {
     if let Some(admin) = node.admin {
-        let status = http(admin, "/status", &Access::default())
+        let status = http_get(admin, "/status", &SecurityConfig::default())
             .and_then(|text| serde_json::from_str::<Value>(&text).ok());
         return status.is_some_and(|status| status["leader"].as_u64() == Some(node.id));
     }
-    let said = match target {
+    let reports_leader = match target {
         Protocol::Zk => exchange(node.address, b"srvr", access).map(|text| text.contains("Mode: leader")),
-        Protocol::Etcd => {
-            http(node.address, "/metrics", access).map(|text| text.contains("\netcd_server_is_leader 1\n"))
+        Protocol::Etcd => http_get(node.address, "/metrics", access)
+            .map(|text| text.contains("\netcd_server_is_leader 1\n")),
+        Protocol::Consul => {
+            http_get(node.address, "/v1/agent/self", access).map(|text| is_consul_leader(&text))
         }
-        Protocol::Consul => http(node.address, "/v1/agent/self", access).map(|text| consul_leads(&text)),
-        Protocol::Dns => {
-            node.agent.and_then(|agent| http(agent, "/v1/agent/self", access)).map(|text| consul_leads(&text))
-        }
+        Protocol::Dns => node
+            .agent
+            .and_then(|agent| http_get(agent, "/v1/agent/self", access))
+            .map(|text| is_consul_leader(&text)),
         Protocol::Native => None,
     };
-    said.unwrap_or(false)
+    reports_leader.unwrap_or(false)
 }
 
-fn consul_leads(text: &str) -> bool {
+fn is_consul_leader(text: &str) -> bool {
     serde_json::from_str::<Value>(text).is_ok_and(|json| json["Stats"]["consul"]["leader"] == "true")
 }
 
-pub fn http(address: SocketAddr, path: &str, access: &Access) -> Option<String> {
+pub fn http_get(address: SocketAddr, path: &str, access: &SecurityConfig) -> Option<String> {
     let request = format!(
         "GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n",
         token_header(access)
     );
-    let answer = exchange(address, request.as_bytes(), access)?;
-    let response = read_to_close(answer.as_bytes()).ok()?;
+    let raw_response = exchange(address, request.as_bytes(), access)?;
+    let response = read_to_close(raw_response.as_bytes()).ok()?;
     (response.status == 200).then(|| String::from_utf8_lossy(&response.body).into_owned())
 }
 
-/// Sends a request and reads the answer until the server closes the connection.
-pub fn exchange(address: SocketAddr, request: &[u8], access: &Access) -> Option<String> {
-    let stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+/// Sends a request and reads the response until the server closes the connection.
+pub fn exchange(address: SocketAddr, request: &[u8], access: &SecurityConfig) -> Option<String> {
+    let stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let (name, tls) = match &access.tls {
-        Some(tls) => (tls.name(address).to_str().into_owned(), Some(&tls.plain)),
+        Some(tls) => (tls.server_name(address).to_str().into_owned(), Some(&tls.no_alpn_config)),
         None => (String::new(), None),
     };
     let mut socket = Socket::new(stream, &name, tls).ok()?;
     socket.write_all(request).ok()?;
-    socket.push().ok()?;
-    let mut answer = Vec::new();
-    socket.take(ANSWER_MAX).read_to_end(&mut answer).ok()?;
-    Some(String::from_utf8_lossy(&answer).into_owned())
+    socket.flush_tls().ok()?;
+    let mut response = Vec::new();
+    socket.take(RESPONSE_MAX).read_to_end(&mut response).ok()?;
+    Some(String::from_utf8_lossy(&response).into_owned())
 }
 
 #[cfg(test)]
@@ -103,22 +108,22 @@ mod tests {
 
     use super::*;
 
-    /// Answers every connection with the same text.
-    fn server(answer: &'static str) -> SocketAddr {
+    /// Starts a server that sends `response` on every connection.
+    fn spawn_server(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
         thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.expect("a guest");
                 let _ = stream.read(&mut [0; 1024]);
-                let _ = stream.write_all(answer.as_bytes());
+                let _ = stream.write_all(response.as_bytes());
             }
         });
         address
     }
 
-    fn node(id: u64, answer: &'static str) -> Node {
-        Node { id, pid: 1, address: server(answer), admin: None, agent: None }
+    fn node(id: u64, response: &'static str) -> Node {
+        Node { id, pid: 1, address: spawn_server(response), admin: None, agent: None }
     }
 
     #[test]
@@ -126,16 +131,23 @@ mod tests {
         const OK: &str = "HTTP/1.1 200 OK\r\n\r\n";
         let etcd = concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
         let consul = concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);
-        for (target, follows, leads) in [
+        for (target, follower_response, leader_response) in [
             (Protocol::Zk, "Zxid: 0x1\nMode: follower\n", "Zxid: 0x1\nMode: leader\n"),
             (Protocol::Etcd, OK, etcd),
             (Protocol::Consul, OK, consul),
         ] {
-            let nodes = [node(1, follows), node(2, leads), node(3, follows)];
-            assert_eq!(leader(target, &nodes, &Access::default()).expect("one leads").id, 2, "{target:?}");
+            let nodes = [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
+            assert_eq!(
+                find_leader(target, &nodes, &SecurityConfig::default()).expect("one leads").id,
+                2,
+                "{target:?}"
+            );
         }
         let mut nodes = [node(1, OK), node(2, "HTTP/1.1 200 OK\r\n\r\n{\"leader\":2}")];
         nodes.iter_mut().for_each(|node| node.admin = Some(node.address));
-        assert_eq!(leader(Protocol::Native, &nodes, &Access::default()).expect("one leads").id, 2);
+        assert_eq!(
+            find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("one leads").id,
+            2
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! The servers under load: how they are started and measured, and which one leads.
+//! Starts and monitors the servers under test, and finds their leader.
 
+pub mod detect;
 pub mod env;
 pub mod leader;
 pub mod procfs;
 pub mod systems;
-pub mod whois;

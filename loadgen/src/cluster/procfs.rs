@@ -1,4 +1,4 @@
-//! Resource usage, read from `/proc` and `/sys`: of processes by pid, and of a whole disk and the loopback interface.
+//! Reads the resource usage of processes, disks and the loopback interface from `/proc` and `/sys`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-/// The unit of CPU times in `/proc`, the same on every Linux.
+/// `USER_HZ`, the unit of CPU times in `/proc`.
 const TICKS_PER_SECOND: u64 = 100;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -19,48 +19,50 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// After a process has died only its coarser count is left, which may be lower than the finer count in `before`.
+    /// Returns the CPU time used since `before`. It saturates because a dead process reports only the tick-based time, which may
+    /// be lower than the precise time in `before`.
     pub fn cpu_since(&self, before: &Usage) -> u64 {
         self.cpu_us.saturating_sub(before.cpu_us)
     }
 }
 
-/// `None`: there is no such process, or this user may not read its files.
+/// Returns the resource usage of a process, or `None` if it does not exist or its `/proc` files are unreadable.
 pub fn usage(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut usage = Usage { cpu_us: cpu_us(&stat)?, ..Usage::default() };
     if let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) {
-        usage.rss_kb = field(&status, "VmRSS:");
+        usage.rss_kb = parse_field(&status, "VmRSS:");
     }
-    // The files of the process itself count its first thread only.
-    let mut ran_ns = 0;
+    // Sum over all threads, because the process-level files count only the main thread.
+    let mut run_time_ns = 0;
     if let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) {
         for task in tasks.flatten() {
-            let ran = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
-            ran_ns += ran.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0u64);
+            let schedstat = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
+            run_time_ns += schedstat.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0u64);
             if let Ok(status) = fs::read_to_string(task.path().join("status")) {
-                usage.context_switches += field(&status, "voluntary_ctxt_switches:")
-                    + field(&status, "nonvoluntary_ctxt_switches:");
+                usage.context_switches += parse_field(&status, "voluntary_ctxt_switches:")
+                    + parse_field(&status, "nonvoluntary_ctxt_switches:");
             }
         }
     }
-    // `schedstat` has nanoseconds if the kernel keeps them, but threads that have ended are only in the coarser count.
-    usage.cpu_us = usage.cpu_us.max(ran_ns / 1000);
+    // `schedstat`, if enabled, has nanosecond precision, but only the tick-based time includes threads that have exited.
+    usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
     if let Ok(io) = fs::read_to_string(format!("/proc/{pid}/io")) {
         usage.disk_write_bytes =
-            field(&io, "write_bytes:").saturating_sub(field(&io, "cancelled_write_bytes:"));
+            parse_field(&io, "write_bytes:").saturating_sub(parse_field(&io, "cancelled_write_bytes:"));
     }
     Some(usage)
 }
 
-/// Microseconds of user and system time. The name in brackets may hold blanks, so fields are counted after it.
+/// Parses user plus system time from `/proc/PID/stat`. The name in parentheses may contain spaces, so fields are counted from its
+/// end.
 fn cpu_us(stat: &str) -> Option<u64> {
     let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     Some(ticks * 1_000_000 / TICKS_PER_SECOND)
 }
 
-fn field(text: &str, name: &str) -> u64 {
+fn parse_field(text: &str, name: &str) -> u64 {
     text.lines()
         .find_map(|line| line.strip_prefix(name))
         .and_then(|rest| rest.split_whitespace().next())
@@ -70,7 +72,7 @@ fn field(text: &str, name: &str) -> u64 {
 
 /// The I/O of a whole disk and of the loopback interface since boot, for all processes of the machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Machine {
+pub struct MachineStats {
     pub disk_writes: u64,
     pub disk_write_bytes: u64,
     /// Flushes of the device's write cache. They make writes durable on devices without FUA.
@@ -80,20 +82,20 @@ pub struct Machine {
     pub stolen_us: u64,
 }
 
-impl Machine {
-    /// `disk`: its device numbers, as `disk_of` returns them.
-    pub fn now(disk: Option<&str>) -> Machine {
-        let mut machine = Machine::default();
+impl MachineStats {
+    /// Reads the current counters. `disk` is a device number from `device_id`.
+    pub fn now(disk: Option<&str>) -> MachineStats {
+        let mut machine = MachineStats::default();
         if let Some(disk) = disk
             && let Ok(stat) = fs::read_to_string(format!("/sys/dev/block/{disk}/stat"))
         {
-            let field = |nth: usize| stat.split_whitespace().nth(nth).and_then(|word| word.parse().ok());
+            let field = |index: usize| stat.split_whitespace().nth(index).and_then(|word| word.parse().ok());
             machine.disk_writes = field(4).unwrap_or(0);
             machine.disk_write_bytes = field(6).unwrap_or(0) * 512;
             machine.disk_flushes = field(15).unwrap_or(0);
         }
         if let Ok(net) = fs::read_to_string("/proc/net/dev") {
-            machine.loopback_bytes = field(&net.replace("lo:", "\nlo: "), "lo:");
+            machine.loopback_bytes = parse_field(&net.replace("lo:", "\nlo: "), "lo:");
         }
         if let Ok(stat) = fs::read_to_string("/proc/stat") {
             machine.stolen_us = stolen_us(&stat);
@@ -101,8 +103,8 @@ impl Machine {
         machine
     }
 
-    pub fn since(&self, before: &Machine) -> Machine {
-        Machine {
+    pub fn since(&self, before: &MachineStats) -> MachineStats {
+        MachineStats {
             disk_writes: self.disk_writes.saturating_sub(before.disk_writes),
             disk_write_bytes: self.disk_write_bytes.saturating_sub(before.disk_write_bytes),
             disk_flushes: self.disk_flushes.saturating_sub(before.disk_flushes),
@@ -112,21 +114,22 @@ impl Machine {
     }
 }
 
-/// Steal time is the eighth time in the first line.
+/// Parses the steal time, which is the eighth number in the first line of `/proc/stat`.
 fn stolen_us(stat: &str) -> u64 {
     let ticks = stat.lines().next().and_then(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
     ticks.unwrap_or(0) * 1_000_000 / TICKS_PER_SECOND
 }
 
-/// `major:minor` of the disk under a path; `None` if the file system is in memory or on several disks.
-pub fn disk_of(path: &Path) -> Option<String> {
+/// Returns the `major:minor` number of the disk that holds `path`, or `None` if the file system is in memory or spans several
+/// disks.
+pub fn device_id(path: &Path) -> Option<String> {
     let device = fs::metadata(path).ok()?.dev();
     let name = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
     Path::new(&format!("/sys/dev/block/{name}/stat")).exists().then_some(name)
 }
 
 /// CPU time of this process in microseconds.
-pub fn own_cpu_us() -> u64 {
+pub fn process_cpu_us() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000
 }
@@ -149,8 +152,8 @@ mod tests {
 
     #[test]
     fn the_statistics_of_this_process_are_readable() {
-        let own = usage(std::process::id()).expect("we run");
-        assert!(own.rss_kb > 100 && own.context_switches > 0, "{own:?}");
+        let own_usage = usage(std::process::id()).expect("we run");
+        assert!(own_usage.rss_kb > 100 && own_usage.context_switches > 0, "{own_usage:?}");
         assert_eq!(usage(u32::MAX), None);
     }
 }

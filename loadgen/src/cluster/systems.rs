@@ -1,5 +1,5 @@
-//! Systems by name. Each is started on fresh data for one run and stopped after it: quorate by its own binary, the others
-//! by `scripts/peers`.
+//! Starts a system under test with empty data directories and stops it after the run. quorate is started with `quorate dev`, the
+//! other systems with `scripts/peers`.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -12,9 +12,9 @@ use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::words::Protocol;
+use crate::types::Protocol;
 
-const READY_PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Avoids the ports of clusters that were started by hand.
 const PORT_OFFSET: &str = "18200";
 
@@ -32,23 +32,23 @@ pub enum System {
 
 /// The locations of programs and data.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Where {
-    /// Folder for the data of started clusters; the data is removed when they stop
+pub struct ProgramPaths {
+    /// Directory for the data of the clusters that loadgen starts. The data is removed when they stop
     #[arg(long, value_name = "DIR", default_value = "loadgen-data")]
     pub data: PathBuf,
-    /// The quorate binary [default: beside loadgen]
+    /// The quorate binary [default: in the same directory as loadgen]
     #[arg(long, value_name = "FILE")]
     pub quorate_bin: Option<PathBuf>,
     /// The script that starts ZooKeeper, etcd and Consul
     #[arg(long, value_name = "FILE", default_value = "scripts/peers")]
     pub peers: PathBuf,
-    /// The program to start instead of the usual one. For ZooKeeper it is the folder that contains `lib`.
+    /// Overrides the server binary. For ZooKeeper, this is the directory that contains `lib`.
     #[arg(skip)]
     pub program: Option<PathBuf>,
 }
 
 impl System {
-    pub fn target(self) -> Protocol {
+    pub fn protocol(self) -> Protocol {
         match self {
             System::QuorateNative => Protocol::Native,
             System::QuorateZk | System::Zookeeper => Protocol::Zk,
@@ -79,29 +79,29 @@ impl System {
 
 impl System {
     /// The name and version that the system's own program reports; `None` if it reports none.
-    pub fn version(self, at: &Where) -> Option<(&'static str, Value)> {
-        let said = |mut command: Command| {
+    pub fn version(self, paths: &ProgramPaths) -> Option<(&'static str, Value)> {
+        let stdout_of = |mut command: Command| {
             let output =
                 command.stderr(Stdio::null()).output().ok().filter(|output| output.status.success())?;
             String::from_utf8(output.stdout).ok()
         };
         match self {
-            own if own.is_quorate() => {
-                let mut command = Command::new(at.quorate().ok()?);
+            system if system.is_quorate() => {
+                let mut command = Command::new(paths.quorate_program().ok()?);
                 command.arg("--version");
-                let words = said(command)?;
-                Some(("quorate", words.trim().trim_start_matches("quorate ").into()))
+                let output = stdout_of(command)?;
+                Some(("quorate", output.trim().trim_start_matches("quorate ").into()))
             }
             other => {
-                let mut command = Command::new(&at.peers);
-                command.args(["versions", other.name()]).args(at.peer_flags(other));
-                Some((other.name(), serde_json::from_str(&said(command)?).ok()?))
+                let mut command = Command::new(&paths.peers);
+                command.args(["versions", other.name()]).args(paths.peer_flags(other));
+                Some((other.name(), serde_json::from_str(&stdout_of(command)?).ok()?))
             }
         }
     }
 }
 
-impl Where {
+impl ProgramPaths {
     /// The flags that make `scripts/peers` use the chosen program.
     fn peer_flags(&self, system: System) -> Vec<OsString> {
         let kind = if system == System::Zookeeper { "home" } else { "bin" };
@@ -109,66 +109,66 @@ impl Where {
         self.program.as_ref().map_or(Vec::new(), flags)
     }
 
-    fn quorate(&self) -> Result<PathBuf, String> {
+    fn quorate_program(&self) -> Result<PathBuf, String> {
         match self.program.as_ref().or(self.quorate_bin.as_ref()) {
             Some(program) => Ok(program.clone()),
             None => std::env::current_exe()
-                .map(|own| own.with_file_name("quorate"))
+                .map(|exe| exe.with_file_name("quorate"))
                 .map_err(|error| error.to_string()),
         }
     }
 }
 
-/// Three running nodes. They stop when this is dropped.
-pub struct Running {
+/// A running three-node cluster. Dropping it stops the nodes and removes their data.
+pub struct RunningCluster {
     system: System,
     child: Option<Child>,
-    peers: PathBuf,
+    peers_script: PathBuf,
     peer_flags: Vec<OsString>,
-    data: PathBuf,
+    data_dir: PathBuf,
 }
 
-impl Running {
-    pub fn start(system: System, at: &Where) -> Result<Running, String> {
-        let data = at.data.join(format!("{}-{}", system.name(), std::process::id()));
-        if data.exists() {
-            return Err(format!("{} already exists; remove it, or pass another --data", data.display()));
+impl RunningCluster {
+    pub fn start(system: System, paths: &ProgramPaths) -> Result<RunningCluster, String> {
+        let data_dir = paths.data.join(format!("{}-{}", system.name(), std::process::id()));
+        if data_dir.exists() {
+            return Err(format!("{} already exists; remove it, or pass another --data", data_dir.display()));
         }
-        fs::create_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
-        let (peers, peer_flags) = (at.peers.clone(), at.peer_flags(system));
-        let mut running = Running { system, child: None, peers, peer_flags, data };
+        fs::create_dir_all(&data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+        let (peers_script, peer_flags) = (paths.peers.clone(), paths.peer_flags(system));
+        let mut cluster = RunningCluster { system, child: None, peers_script, peer_flags, data_dir };
         match system {
-            own if own.is_quorate() => running.start_quorate(at)?,
-            _ => running.ask_peers(&["start"], &["--nodes", "3"])?,
+            system if system.is_quorate() => cluster.start_quorate(paths)?,
+            _ => cluster.run_peers_script(&["start"], &["--nodes", "3"])?,
         }
-        Ok(running)
+        Ok(cluster)
     }
 
-    pub fn cluster(&self) -> PathBuf {
-        self.data.join("cluster.json")
+    pub fn cluster_file(&self) -> PathBuf {
+        self.data_dir.join("cluster.json")
     }
 
-    fn start_quorate(&mut self, at: &Where) -> Result<(), String> {
-        let program = at.quorate()?;
-        let log = self.data.join("dev.log");
+    fn start_quorate(&mut self, paths: &ProgramPaths) -> Result<(), String> {
+        let program = paths.quorate_program()?;
+        let log = self.data_dir.join("dev.log");
         let out = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
         let child = Command::new(&program)
             .args(["dev", "--nodes", "3", "--port-offset", PORT_OFFSET, "--data"])
-            .arg(&self.data)
+            .arg(&self.data_dir)
             .stdin(Stdio::null())
             .stdout(out.try_clone().map_err(|error| error.to_string())?)
             .stderr(out)
             .spawn()
             .map_err(|error| format!("{}: {error}; build it, or pass --quorate-bin", program.display()))?;
         let child = self.child.insert(child);
-        let since = Instant::now();
-        while !self.data.join("cluster.json").exists() {
-            let ended = child.try_wait().map_err(|error| error.to_string())?.is_some();
-            if ended || since.elapsed() > READY_PATIENCE {
-                let said = fs::read_to_string(&log).unwrap_or_default();
+        let start = Instant::now();
+        while !self.data_dir.join("cluster.json").exists() {
+            let has_exited = child.try_wait().map_err(|error| error.to_string())?.is_some();
+            if has_exited || start.elapsed() > READY_TIMEOUT {
+                let log_text = fs::read_to_string(&log).unwrap_or_default();
                 return Err(format!(
                     "quorate does not start: {}",
-                    said.lines().last().unwrap_or("it printed nothing")
+                    log_text.lines().last().unwrap_or("it printed nothing")
                 ));
             }
             thread::sleep(Duration::from_millis(50));
@@ -176,26 +176,26 @@ impl Running {
         Ok(())
     }
 
-    fn ask_peers(&self, verb: &[&str], flags: &[&str]) -> Result<(), String> {
-        let status = Command::new(&self.peers)
+    fn run_peers_script(&self, verb: &[&str], flags: &[&str]) -> Result<(), String> {
+        let status = Command::new(&self.peers_script)
             .args(verb)
             .arg(self.system.name())
             .arg("--data")
-            .arg(&self.data)
+            .arg(&self.data_dir)
             .args(flags)
             .args(&self.peer_flags)
             .stdout(Stdio::null())
             .status()
-            .map_err(|error| format!("{}: {error}; pass --peers", self.peers.display()))?;
+            .map_err(|error| format!("{}: {error}; pass --peers", self.peers_script.display()))?;
         if status.success() {
             Ok(())
         } else {
-            Err(format!("{} {} failed", self.peers.display(), verb.join(" ")))
+            Err(format!("{} {} failed", self.peers_script.display(), verb.join(" ")))
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCluster {
     fn drop(&mut self) {
         match &mut self.child {
             Some(child) => {
@@ -204,11 +204,11 @@ impl Drop for Running {
                 let _ = child.wait();
             }
             None => {
-                let _ = self.ask_peers(&["stop"], &[]);
+                let _ = self.run_peers_script(&["stop"], &[]);
             }
         }
-        let _ = fs::remove_dir_all(&self.data);
+        let _ = fs::remove_dir_all(&self.data_dir);
         // Succeeds only if the folder is empty.
-        let _ = self.data.parent().map_or(Ok(()), |above: &Path| fs::remove_dir(above));
+        let _ = self.data_dir.parent().map_or(Ok(()), |parent: &Path| fs::remove_dir(parent));
     }
 }

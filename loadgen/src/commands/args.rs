@@ -1,15 +1,15 @@
-//! The command line.
+//! Command-line arguments.
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::cluster::systems::Where;
+use crate::cluster::systems::ProgramPaths;
 use crate::commands::ladder::Objective;
-use crate::plan::args::{Fault, Load, Place};
-use crate::words::Protocol;
+use crate::plan::args::{FaultArgs, LoadArgs, TargetArgs};
+use crate::types::Protocol;
 
-/// Loads ZooKeeper, etcd, Consul and quorate over their own protocols, and measures honestly.
+/// Benchmarks ZooKeeper, etcd, Consul and quorate over their own protocols.
 #[derive(Parser, Debug)]
 #[command(name = "loadgen", version, after_help = EXIT_CODES)]
 pub struct Cli {
@@ -23,34 +23,34 @@ const EXIT_CODES: &str = "Exit codes: 0 done, 1 a check failed, 2 usage, 3 canno
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Put load on a cluster and measure it
-    Run(Box<Run>),
-    /// List the named workloads, with their sources and published figures
+    Run(Box<RunArgs>),
+    /// List the named workloads, with their sources and published results
     List,
     /// Compare two systems, or two versions of one, in interleaved runs, with a confidence interval
-    Compare(Box<Compare>),
-    /// Make tables, charts or a static site from the raw files of results
-    Report(crate::results::report::Report),
-    /// Describe this machine, as the env.json of a results folder does
-    Env(Env),
+    Compare(Box<CompareArgs>),
+    /// Generate tables, charts or a static site from raw result files
+    Report(crate::results::report::ReportArgs),
+    /// Print this machine's properties, in the format of env.json in a results directory
+    Env(EnvArgs),
     /// Check a stored history again
-    Verify(Verify),
+    Verify(VerifyArgs),
     /// Measure the cost of thousands of idle ZooKeeper sessions
-    Idle(Box<crate::sessions::Idle>),
-    /// Run clients that misbehave, and see whether good clients notice
-    Abuse(Box<crate::commands::abuse::Abuse>),
+    Idle(Box<crate::sessions::IdleArgs>),
+    /// Run abusive clients and measure their impact on well-behaved clients
+    Abuse(Box<crate::commands::abuse::AbuseArgs>),
     /// Run a null server with constant valid responses, to find the client's maximum rate
-    Null(Null),
-    /// One process of a run with --procs
+    Null(NullArgs),
+    /// Run as a child process of a run with --procs
     #[command(hide = true)]
     Part,
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct Run {
+pub struct RunArgs {
     #[command(flatten)]
-    pub place: Place,
+    pub place: TargetArgs,
     #[command(flatten)]
-    pub load: Load,
+    pub load: LoadArgs,
 
     /// Record the history and check it: lost writes, revisions, real-time order, linearizability
     #[arg(long)]
@@ -60,18 +60,18 @@ pub struct Run {
     pub history: Option<PathBuf>,
 
     #[command(flatten)]
-    pub fault: Fault,
+    pub fault: FaultArgs,
     #[command(flatten)]
-    pub programs: Where,
+    pub programs: ProgramPaths,
 
     /// First measure this client's maximum rate against a null server, for this many seconds
     #[arg(long, value_name = "SECS", default_value_t = 0)]
     pub ceiling: u64,
-    /// Write result.json, histogram logs, percentiles and the series into this new folder
+    /// Write result.json, histogram logs, percentiles and the time series to this new directory
     #[arg(long, value_name = "DIR")]
     pub results: Option<PathBuf>,
 
-    /// Find the highest rate that keeps this objective, such as p99<=5ms: a closed loop first, then open loops at shares
+    /// Find the highest rate that meets this objective, such as p99<=5ms. Runs a closed loop first, then open loops at fractions
     /// of its rate
     #[arg(long, value_name = "OBJECTIVE", conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
     pub ladder: Option<Objective>,
@@ -82,33 +82,33 @@ pub struct Run {
 }
 
 #[derive(Args, Debug)]
-pub struct Env {
-    /// Folder for the servers' data; its disk is described
+pub struct EnvArgs {
+    /// Directory for the servers' data. Selects the disk to describe
     #[arg(long, default_value = ".")]
     pub data: PathBuf,
 }
 
 #[derive(Args, Debug)]
-pub struct Compare {
-    /// One system: a name (quorate-native, quorate-zk, zookeeper, etcd, consul), which is then started on fresh data
-    /// for every run; NAME@PROGRAM for a version of your choice, as in etcd@old/etcd (ZooKeeper: the folder that
-    /// contains lib); or TARGET=CLUSTER.json of one that runs, as in native=quorate-data/cluster.json
+pub struct CompareArgs {
+    /// The first system. NAME (quorate-native, quorate-zk, zookeeper, etcd, consul) starts a fresh cluster for every run.
+    /// NAME@PROGRAM selects the binary, as in etcd@old/etcd (for ZooKeeper, the directory that contains lib). TARGET=CLUSTER.json
+    /// uses a running cluster, as in native=quorate-data/cluster.json
     #[arg(long)]
     pub a: String,
-    /// The other system, given in the same way
+    /// The second system, in the same format as --a
     #[arg(long)]
     pub b: String,
     /// Pairs of runs, in the order A B B A
     #[arg(long, default_value_t = 5)]
     pub pairs: usize,
-    /// Leave out the two runs of A that show how much noise there is
+    /// Skip the two extra runs of A that estimate the noise
     #[arg(long)]
     pub no_noise: bool,
     #[command(flatten)]
-    pub load: Load,
+    pub load: LoadArgs,
     #[command(flatten)]
-    pub place: Where,
-    /// Keep each run's folder below this one, as runs/WORKLOAD/SYSTEM/PAIR
+    pub place: ProgramPaths,
+    /// Store each run's results in this directory, as runs/WORKLOAD/SYSTEM/PAIR
     #[arg(long, value_name = "DIR")]
     pub results: Option<PathBuf>,
     /// Print one JSON object instead of a table
@@ -117,8 +117,8 @@ pub struct Compare {
 }
 
 #[derive(Args, Debug)]
-pub struct Verify {
-    /// JSON lines: client, op, key, value, start_ns, end_ns, outcome, revision
+pub struct VerifyArgs {
+    /// The history file, as JSON lines with the fields client, op, key, value, start_ns, end_ns, outcome, revision
     pub file: PathBuf,
     /// Print one JSON object
     #[arg(long)]
@@ -126,19 +126,19 @@ pub struct Verify {
 }
 
 #[derive(Args, Debug)]
-pub struct Null {
+pub struct NullArgs {
     #[arg(long, value_enum)]
     pub protocol: Protocol,
     /// Address to listen on; with port 0 a free port is taken and printed
     #[arg(long, default_value = "127.0.0.1:0")]
     pub listen: String,
-    /// Bytes of the value that reads return
+    /// Size in bytes of the value that reads return
     #[arg(long, default_value_t = 100)]
     pub value_size: usize,
-    /// Stop answering once, this many seconds after the first operation
+    /// Stall once, this many seconds after the first operation
     #[arg(long, value_name = "S", requires = "stall_ms")]
     pub stall_at: Option<f64>,
-    /// Milliseconds without answers
+    /// Duration of the stall in milliseconds
     #[arg(long, value_name = "N", requires = "stall_at")]
     pub stall_ms: Option<u64>,
 }

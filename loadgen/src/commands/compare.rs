@@ -1,5 +1,6 @@
-//! Compares two systems in interleaved runs, A B B A: the median of the pairs' ratios, with a bootstrap interval over
-//! pairs. An interval that includes 1 is "no difference". Systems given by name are started on fresh data for every run.
+//! Compares two systems in interleaved runs (A B B A). The result is the median of the per-pair ratios, with a bootstrap
+//! confidence interval. An interval that includes 1 means "no difference". Systems given by name start with fresh data for every
+//! run.
 
 mod folder;
 
@@ -10,25 +11,24 @@ use clap::ValueEnum;
 use quorate_base::Rng;
 use serde_json::{Value, json};
 
-use super::args::Compare;
-use crate::cluster::systems::{Running, System, Where};
+use super::args::CompareArgs;
+use crate::cluster::systems::{ProgramPaths, RunningCluster, System};
 use crate::load::progress::Progress;
 use crate::load::run;
 use crate::plan::Plan;
-use crate::plan::args::Place;
+use crate::plan::args::TargetArgs;
 use crate::results;
 use crate::results::output;
-use crate::results::report::NOISE;
-use crate::words::{Exit, Failure, Job, Protocol};
+use crate::results::report::NOISE_ROUNDS;
+use crate::types::{Exit, Failure, Job, Protocol};
 
 const RESAMPLES: usize = 10_000;
-/// With fewer pairs the bootstrap has too little to resample.
-const PAIRS_LEAST: usize = 5;
-/// Seconds.
-const JVM_WARMUP: u64 = 10;
+/// The minimum number of pairs for a meaningful bootstrap interval.
+const PAIRS_MIN: usize = 5;
+const JVM_WARMUP_SECS: u64 = 10;
 
-/// The figures compared, and whether more is better; `None`: the figure is reported, not judged.
-const FIGURES: [(&str, Option<bool>); 14] = [
+/// The compared metrics, each with whether a higher value is better. A metric with `None` is reported without a verdict.
+const METRICS: [(&str, Option<bool>); 14] = [
     ("ops_per_s", Some(true)),
     ("p50_us", Some(false)),
     ("p99_us", Some(false)),
@@ -45,15 +45,15 @@ const FIGURES: [(&str, Option<bool>); 14] = [
     ("flushes_per_s", None),
 ];
 
-/// One side: started for each run, or running already.
+/// One of the two compared systems. loadgen either starts it for each run or uses a running cluster.
 #[derive(Clone, Debug)]
 enum Side {
-    Fresh(System, Where),
-    There(Protocol, String),
+    Managed(System, ProgramPaths),
+    Existing(Protocol, String),
 }
 
 impl Side {
-    fn read(text: &str, place: &Where) -> Result<Side, String> {
+    fn parse(text: &str, paths: &ProgramPaths) -> Result<Side, String> {
         let (name, program) = text.split_once('@').map_or((text, None), |(name, path)| (name, Some(path)));
         if let Ok(system) = System::from_str(name, true) {
             if let Some(missing) = program.filter(|path| !Path::new(path).exists()) {
@@ -61,20 +61,23 @@ impl Side {
                     "{missing:?} does not exist; write the path of the program after {name}@"
                 ));
             }
-            return Ok(Side::Fresh(system, Where { program: program.map(PathBuf::from), ..place.clone() }));
+            return Ok(Side::Managed(
+                system,
+                ProgramPaths { program: program.map(PathBuf::from), ..paths.clone() },
+            ));
         }
         let (target, cluster) = text.split_once('=').ok_or_else(|| {
             format!("{text:?} is neither a system (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul), nor SYSTEM@PROGRAM, nor TARGET=CLUSTER.json")
         })?;
         let target =
             Protocol::from_str(target, true).map_err(|_| format!("{target} is not a known protocol"))?;
-        Ok(Side::There(target, cluster.into()))
+        Ok(Side::Existing(target, cluster.into()))
     }
 
     fn name(&self) -> &'static str {
         match self {
-            Side::Fresh(system, _) => system.name(),
-            Side::There(target, _) => target.key(),
+            Side::Managed(system, _) => system.name(),
+            Side::Existing(target, _) => target.name(),
         }
     }
 }
@@ -87,8 +90,8 @@ pub struct Ratio {
 }
 
 impl Ratio {
-    /// 95 % of the medians of resampled pairs lie between `low` and `high`.
-    pub fn of(pairs: &[f64], seed: u64) -> Option<Ratio> {
+    /// Computes the median of the per-pair ratios and its 95% bootstrap confidence interval.
+    pub fn bootstrap(pairs: &[f64], seed: u64) -> Option<Ratio> {
         if pairs.is_empty() {
             return None;
         }
@@ -97,11 +100,11 @@ impl Ratio {
             .map(|_| median(&mut (0..pairs.len()).map(|_| *rng.pick(pairs)).collect::<Vec<_>>()))
             .collect();
         medians.sort_by(f64::total_cmp);
-        let at = |share: f64| medians[((RESAMPLES - 1) as f64 * share) as usize];
-        Some(Ratio { median: median(&mut pairs.to_vec()), low: at(0.025), high: at(0.975) })
+        let quantile = |fraction: f64| medians[((RESAMPLES - 1) as f64 * fraction) as usize];
+        Some(Ratio { median: median(&mut pairs.to_vec()), low: quantile(0.025), high: quantile(0.975) })
     }
 
-    pub fn is_difference(&self) -> bool {
+    pub fn is_significant(&self) -> bool {
         self.low > 1.0 || self.high < 1.0
     }
 }
@@ -112,8 +115,8 @@ fn median(values: &mut [f64]) -> f64 {
     if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
 }
 
-/// The order of `pairs` pairs: A B, B A, A B, ... so that drift does not favour one side.
-pub fn order(pairs: usize) -> Vec<[bool; 2]> {
+/// Returns the run order of each pair, where `true` means A. The order alternates so that drift favours neither side.
+pub fn run_order(pairs: usize) -> Vec<[bool; 2]> {
     (0..pairs).map(|pair| if pair % 2 == 0 { [true, false] } else { [false, true] }).collect()
 }
 
@@ -123,64 +126,72 @@ pub struct Outcome {
     pub exit: Exit,
 }
 
-pub fn compare(args: &Compare) -> Result<Outcome, Failure> {
-    let usage = |why: String| Failure::new(Exit::Usage, why);
-    let side = |text: &str| Side::read(text, &args.place).map_err(usage);
+pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
+    let usage_error = |error: String| Failure::new(Exit::Usage, error);
+    let side = |text: &str| Side::parse(text, &args.place).map_err(usage_error);
     let (a, b) = (side(&args.a)?, side(&args.b)?);
     let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose()?;
-    let keep = |side: usize, round: &str| folder.as_ref().map(|folder| folder.run(side, round));
-    let (mut pairs, mut noise, mut exit, mut broken) = (Vec::new(), None, Exit::Done, None);
-    let mut steps = || -> Result<(), Failure> {
-        for (nth, order) in order(args.pairs).into_iter().enumerate() {
-            let (mut first, mut second) = (Value::Null, Value::Null);
+    let run_dir = |side: usize, round: &str| folder.as_ref().map(|folder| folder.run_dir(side, round));
+    let (mut pairs, mut noise, mut exit, mut abort_reason) = (Vec::new(), None, Exit::Success, None);
+    let mut run_pairs = || -> Result<(), Failure> {
+        for (index, order) in run_order(args.pairs).into_iter().enumerate() {
+            let (mut result_a, mut result_b) = (Value::Null, Value::Null);
             for is_a in order {
-                let kept = keep(usize::from(!is_a), &(nth + 1).to_string());
-                let result = once(args, if is_a { &a } else { &b }, kept, &mut exit)?;
-                if is_a { first = result } else { second = result }
+                let results_dir = run_dir(usize::from(!is_a), &(index + 1).to_string());
+                let result = run_once(args, if is_a { &a } else { &b }, results_dir, &mut exit)?;
+                if is_a { result_a = result } else { result_b = result }
             }
-            pairs.push((first, second));
+            pairs.push((result_a, result_b));
         }
         if !args.no_noise {
-            // Two more runs of A: their difference is noise.
-            let mut one = |round| once(args, &a, keep(0, round), &mut exit);
-            noise = Some((one(NOISE[0])?, one(NOISE[1])?));
+            // Run A twice more to estimate the noise.
+            let mut run_a = |round| run_once(args, &a, run_dir(0, round), &mut exit);
+            noise = Some((run_a(NOISE_ROUNDS[0])?, run_a(NOISE_ROUNDS[1])?));
         }
         Ok(())
     };
-    if let Err(failure) = steps() {
+    if let Err(failure) = run_pairs() {
         if pairs.is_empty() {
             return Err(failure);
         }
-        broken = Some(failure.why);
+        abort_reason = Some(failure.reason);
         exit = Exit::Partial;
     }
-    let mut outcome = report(args, &pairs, noise.as_ref(), broken, exit);
-    if let Some(Err(why)) = folder.map(|folder| folder.close(&outcome.json)) {
-        eprintln!("loadgen: {why}; the printed figures were not saved completely");
+    let mut outcome = report(args, &pairs, noise.as_ref(), abort_reason, exit);
+    if let Some(Err(error)) = folder.map(|folder| folder.write_verdicts(&outcome.json)) {
+        eprintln!("loadgen: {error}; the printed figures were not saved completely");
         outcome.exit = Exit::Partial;
     }
     Ok(outcome)
 }
 
-/// The warm-up, the same for both sides. If ZooKeeper is started for each run, it is long enough for a new JVM to
-/// compile.
-fn warmup(args: &Compare) -> u64 {
+/// The warm-up time for both sides. If ZooKeeper is started for each run, the warm-up is extended to cover JIT compilation.
+fn warmup_secs(args: &CompareArgs) -> u64 {
     let is_cold =
-        |side: &String| matches!(Side::read(side, &args.place), Ok(Side::Fresh(System::Zookeeper, _)));
-    if is_cold(&args.a) || is_cold(&args.b) { args.load.warmup.max(JVM_WARMUP) } else { args.load.warmup }
+        |side: &String| matches!(Side::parse(side, &args.place), Ok(Side::Managed(System::Zookeeper, _)));
+    if is_cold(&args.a) || is_cold(&args.b) {
+        args.load.warmup.max(JVM_WARMUP_SECS)
+    } else {
+        args.load.warmup
+    }
 }
 
-/// One run of one side.
-fn once(args: &Compare, side: &Side, kept: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
+/// Runs the workload once against `side` and returns the result as JSON.
+fn run_once(
+    args: &CompareArgs,
+    side: &Side,
+    results_dir: Option<PathBuf>,
+    exit: &mut Exit,
+) -> Result<Value, Failure> {
     let (target, cluster, _running) = match side {
-        Side::Fresh(system, place) => {
-            let running = Running::start(*system, place)
-                .map_err(|why| Failure::new(Exit::CannotConnect, format!("{}: {why}", system.name())))?;
-            (system.target(), running.cluster(), Some(running))
+        Side::Managed(system, location) => {
+            let running = RunningCluster::start(*system, location)
+                .map_err(|error| Failure::new(Exit::CannotConnect, format!("{}: {error}", system.name())))?;
+            (system.protocol(), running.cluster_file(), Some(running))
         }
-        Side::There(target, cluster) => (*target, cluster.into(), None),
+        Side::Existing(target, cluster) => (*target, cluster.into(), None),
     };
-    let place = Place {
+    let location = TargetArgs {
         target: Some(target),
         system: None,
         cluster: Some(cluster),
@@ -188,54 +199,55 @@ fn once(args: &Compare, side: &Side, kept: Option<PathBuf>, exit: &mut Exit) -> 
         pids: Vec::new(),
         credentials: Default::default(),
     };
-    let mut plan = Plan::of(&place, &args.load)
+    let mut plan = Plan::from_args(&location, &args.load)
         .and_then(run::choose_servers)
-        .map_err(|why| Failure::new(Exit::Usage, why))?;
-    plan.warmup = warmup(args);
+        .map_err(|error| Failure::new(Exit::Usage, error))?;
+    plan.warmup = warmup_secs(args);
     if let Some(job) = plan.job {
-        return scripted(&plan, job, kept, exit);
+        return run_job(&plan, job, results_dir, exit);
     }
     let mut progress = Progress::new();
-    let measured = run::run(&plan, None, &mut progress);
+    let measurement = run::run(&plan, None, &mut progress);
     progress.clear();
-    let measured = measured.map_err(Failure::from)?;
-    let faults = output::faults(&plan, &measured);
-    if !faults.partial.is_empty() {
+    let measurement = measurement.map_err(Failure::from)?;
+    let problems = output::find_problems(&plan, &measurement);
+    if !problems.partial.is_empty() {
         *exit = Exit::Partial;
-    } else if !faults.invalid.is_empty() && *exit == Exit::Done {
+    } else if !problems.invalid.is_empty() && *exit == Exit::Success {
         *exit = Exit::Invalid;
     }
-    let json = output::json(&plan, &measured, None);
-    if let Some(dir) = kept {
-        results::write(&dir, &plan, &measured, &json)
+    let json = output::run_json(&plan, &measurement, None);
+    if let Some(dir) = results_dir {
+        results::write(&dir, &plan, &measurement, &json)
             .map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", dir.display())))?;
     }
     Ok(json)
 }
 
-/// One run of a scripted workload.
-fn scripted(plan: &Plan, job: Job, kept: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
+/// Runs a scripted workload once and returns the result as JSON.
+fn run_job(plan: &Plan, job: Job, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
     if matches!(job, Job::Restart | Job::Storm) {
-        let why = "this workload kills servers, which compare does not do; use `loadgen run` for each system";
-        return Err(Failure::new(Exit::Usage, why));
+        let error =
+            "this workload kills servers, which compare does not do; use `loadgen run` for each system";
+        return Err(Failure::new(Exit::Usage, error));
     }
-    let ended = crate::jobs::run(plan, job).map_err(Failure::from)?;
-    if !ended.partial.is_empty() {
+    let result = crate::jobs::run(plan, job).map_err(Failure::from)?;
+    if !result.problems.is_empty() {
         *exit = Exit::Partial;
     }
-    let json = crate::jobs::json(plan, &ended);
-    if let Some(dir) = kept {
-        results::write_job(&dir, &json, &ended.latency)
+    let json = crate::jobs::to_json(plan, &result);
+    if let Some(dir) = results_dir {
+        results::write_job(&dir, &json, &result.latency)
             .map_err(|error| Failure::new(Exit::Partial, format!("{}: {error}", dir.display())))?;
     }
     Ok(json)
 }
 
 fn report(
-    args: &Compare,
+    args: &CompareArgs,
     pairs: &[(Value, Value)],
     noise: Option<&(Value, Value)>,
-    broken: Option<String>,
+    abort_reason: Option<String>,
     exit: Exit,
 ) -> Outcome {
     let load = &args.load;
@@ -247,7 +259,7 @@ fn report(
         args.b,
         pairs.len(),
         load.workload.as_deref().unwrap_or("a load by flags"),
-        warmup(args)
+        warmup_secs(args)
     );
     let _ = writeln!(
         text,
@@ -255,40 +267,42 @@ fn report(
         "", "A median", "B median", "A/B", "95 % interval", "A/A"
     );
     let mut rows = Vec::new();
-    for (figure, more_is_better) in FIGURES {
-        let of = |result: &Value| result[figure].as_f64().filter(|value| *value > 0.0);
-        let both: Vec<(f64, f64)> = pairs.iter().filter_map(|(a, b)| Some((of(a)?, of(b)?))).collect();
-        let ratios: Vec<f64> = both.iter().map(|(a, b)| a / b).collect();
-        let Some(ratio) = Ratio::of(&ratios, args.load.seed) else { continue };
-        let floor = noise.and_then(|(one, other)| Some(of(one)? / of(other)?));
+    for (metric, more_is_better) in METRICS {
+        let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
+        let values: Vec<(f64, f64)> =
+            pairs.iter().filter_map(|(a, b)| Some((value_of(a)?, value_of(b)?))).collect();
+        let ratios: Vec<f64> = values.iter().map(|(a, b)| a / b).collect();
+        let Some(ratio) = Ratio::bootstrap(&ratios, args.load.seed) else { continue };
+        let noise_ratio = noise.and_then(|(a, b)| Some(value_of(a)? / value_of(b)?));
         // A difference as small as that between two runs of one system is noise.
-        let within_noise = floor.is_some_and(|floor| (ratio.median.ln()).abs() <= floor.ln().abs());
+        let within_noise =
+            noise_ratio.is_some_and(|noise_ratio| (ratio.median.ln()).abs() <= noise_ratio.ln().abs());
         let verdict = match more_is_better {
             None => "",
-            Some(_) if !ratio.is_difference() || within_noise => "no difference",
-            Some(more) if (ratio.median > 1.0) == more => "A better",
+            Some(_) if !ratio.is_significant() || within_noise => "no difference",
+            Some(higher_wins) if (ratio.median > 1.0) == higher_wins => "A better",
             Some(_) => "B better",
         };
-        let (mut first, mut second): (Vec<f64>, Vec<f64>) = both.into_iter().unzip();
+        let (mut values_a, mut values_b): (Vec<f64>, Vec<f64>) = values.into_iter().unzip();
         let _ = writeln!(
             text,
-            "{figure:<22} {:>12.1} {:>12.1} {:>8.3} {:>8.3}-{:<8.3} {:>8}  {verdict}",
-            median(&mut first),
-            median(&mut second),
+            "{metric:<22} {:>12.1} {:>12.1} {:>8.3} {:>8.3}-{:<8.3} {:>8}  {verdict}",
+            median(&mut values_a),
+            median(&mut values_b),
             ratio.median,
             ratio.low,
             ratio.high,
-            floor.map_or("-".into(), |floor| format!("{floor:.3}"))
+            noise_ratio.map_or("-".into(), |noise_ratio| format!("{noise_ratio:.3}"))
         );
         rows.push(json!({
-            "figure": figure, "a": median(&mut first), "b": median(&mut second), "ratio": ratio.median,
-            "low": ratio.low, "high": ratio.high, "ratios": ratios, "noise": floor, "verdict": verdict,
+            "figure": metric, "a": median(&mut values_a), "b": median(&mut values_b), "ratio": ratio.median,
+            "low": ratio.low, "high": ratio.high, "ratios": ratios, "noise": noise_ratio, "verdict": verdict,
         }));
     }
-    if pairs.len() < PAIRS_LEAST {
+    if pairs.len() < PAIRS_MIN {
         let _ = writeln!(
             text,
-            "{} pairs: their interval is no more than their spread; a claim wants {PAIRS_LEAST}",
+            "{} pairs: their interval is no more than their spread; a claim wants {PAIRS_MIN}",
             pairs.len()
         );
     }
@@ -301,12 +315,12 @@ fn report(
     if exit == Exit::Invalid || exit == Exit::Partial {
         text.push_str("INVALID or PARTIAL runs among these: see them one by one with `loadgen run`\n");
     }
-    if let Some(why) = &broken {
-        let _ = writeln!(text, "PARTIAL: broken off after {} pairs: {why}", pairs.len());
+    if let Some(error) = &abort_reason {
+        let _ = writeln!(text, "PARTIAL: broken off after {} pairs: {error}", pairs.len());
     }
     let runs: Vec<Value> = pairs.iter().map(|(a, b)| json!({ "a": a, "b": b })).collect();
     let json = json!({
-        "figures": rows, "pairs": runs, "invalid": exit == Exit::Invalid, "partial": broken,
+        "figures": rows, "pairs": runs, "invalid": exit == Exit::Invalid, "partial": abort_reason,
     });
     Outcome { json, text, exit }
 }
@@ -317,18 +331,18 @@ mod tests {
 
     #[test]
     fn sides_take_turns_to_go_first() {
-        assert_eq!(order(3), [[true, false], [false, true], [true, false]]);
+        assert_eq!(run_order(3), [[true, false], [false, true], [true, false]]);
     }
 
     #[test]
     fn a_clear_difference_is_significant_and_noise_is_not() {
-        let clear = Ratio::of(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
+        let clear = Ratio::bootstrap(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
         assert!(
-            clear.is_difference() && clear.median == 2.0 && clear.low >= 1.9 && clear.high <= 2.1,
+            clear.is_significant() && clear.median == 2.0 && clear.low >= 1.9 && clear.high <= 2.1,
             "{clear:?}"
         );
-        let noise = Ratio::of(&[0.9, 1.1, 1.02, 0.98, 1.0], 1).expect("pairs");
-        assert!(!noise.is_difference(), "{noise:?}");
-        assert_eq!(Ratio::of(&[], 1), None);
+        let noise = Ratio::bootstrap(&[0.9, 1.1, 1.02, 0.98, 1.0], 1).expect("pairs");
+        assert!(!noise.is_significant(), "{noise:?}");
+        assert_eq!(Ratio::bootstrap(&[], 1), None);
     }
 }

@@ -1,6 +1,6 @@
-//! Finds the highest rate that keeps an objective. A closed loop shows what the system can do at most; open loops at
-//! shares of it give the curve of latency against load. Then the interval between the last rate that kept the objective
-//! and the first that missed it is halved a few times.
+//! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum throughput. Open-loop runs at
+//! increasing fractions of that throughput (the ladder) then give the latency curve. Finally, a few bisection steps narrow the
+//! interval between the last passing rate and the first failing rate.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -10,13 +10,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::clock::MILLI;
-use crate::load::run::{self, Trouble, Watch};
+use crate::load::run::{self, RunError, RunObserver};
 use crate::plan::Plan;
 use crate::results;
 use crate::results::output;
 
-const SHARES: [f64; 7] = [0.1, 0.25, 0.5, 0.7, 0.8, 0.9, 0.95];
-const HALVINGS: usize = 3;
+const RATE_FRACTIONS: [f64; 7] = [0.1, 0.25, 0.5, 0.7, 0.8, 0.9, 0.95];
+const BISECTION_STEPS: usize = 3;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Objective {
@@ -29,12 +29,16 @@ impl FromStr for Objective {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Objective, String> {
-        let wanted = || format!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
-        let (what, limit) = text.split_once("<=").ok_or_else(wanted)?;
-        let quantile = match what.trim() {
+        let syntax_error = || format!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
+        let (percentile, limit) = text.split_once("<=").ok_or_else(syntax_error)?;
+        let quantile = match percentile.trim() {
             "max" => 1.0,
-            other => {
-                other.strip_prefix('p').and_then(|text| text.parse::<f64>().ok()).ok_or_else(wanted)? / 100.0
+            percentile => {
+                percentile
+                    .strip_prefix('p')
+                    .and_then(|text| text.parse::<f64>().ok())
+                    .ok_or_else(syntax_error)?
+                    / 100.0
             }
         };
         let limit = limit.trim();
@@ -43,18 +47,18 @@ impl FromStr for Objective {
             "us" => 1e3,
             "ms" => 1e6,
             "s" => 1e9,
-            _ => return Err(wanted()),
+            _ => return Err(syntax_error()),
         };
-        let at_most = digits.trim().parse::<f64>().map_err(|_| wanted())? * unit;
-        if !(0.0..=1.0).contains(&quantile) || at_most < 1e3 || !at_most.is_finite() {
-            return Err(wanted());
+        let limit_ns = digits.trim().parse::<f64>().map_err(|_| syntax_error())? * unit;
+        if !(0.0..=1.0).contains(&quantile) || limit_ns < 1e3 || !limit_ns.is_finite() {
+            return Err(syntax_error());
         }
-        Ok(Objective { text: text.replace(' ', ""), quantile, at_most_ns: at_most as u64 })
+        Ok(Objective { text: text.replace(' ', ""), quantile, at_most_ns: limit_ns as u64 })
     }
 }
 
-/// One rung: an open loop at a rate.
-struct Rung {
+/// The result of one open-loop run at a fixed rate.
+struct RateStep {
     rate: f64,
     json: Value,
     /// The reasons why this rate misses the objective. Empty if it meets the objective.
@@ -62,73 +66,77 @@ struct Rung {
     invalid: bool,
 }
 
-pub struct Climbed {
+pub struct LadderResult {
     pub json: Value,
     pub text: String,
-    pub partial: bool,
+    pub is_partial: bool,
     pub invalid: bool,
 }
 
-pub fn climb(
+pub fn find_max_rate(
     plan: &Plan,
     objective: &Objective,
     dir: Option<&Path>,
-    watch: &mut dyn Watch,
-) -> Result<Climbed, Trouble> {
-    let closed = run::run(plan, None, watch)?;
-    let most = closed.total.ok() as f64 * plan.batch as f64 / closed.secs;
-    let mut partial = output::faults(plan, &closed).partial;
-    let closed_json = output::json(plan, &closed, None);
-    let mut rungs: Vec<Rung> = Vec::new();
-    let mut nth = 0;
-    let mut store = |plan: &Plan, measured: &run::Measured, json: &Value, name: &str| -> Option<String> {
-        nth += 1;
-        let dir = dir?.join("steps").join(format!("{nth:02}-{name}"));
-        results::write(&dir, plan, measured, json).err().map(|error| format!("{}: {error}", dir.display()))
-    };
-    partial.extend(store(plan, &closed, &closed_json, "closed"));
-    let mut try_rate = |rate: f64, rungs: &mut Vec<Rung>, partial: &mut Vec<String>| -> Option<bool> {
-        let step = Plan { rate, preload: false, ..plan.clone() };
-        let measured = match run::run(&step, None, watch) {
-            Ok(measured) => measured,
-            Err(trouble) => {
-                partial.push(format!("at {rate:.0}/s: {}", trouble.why()));
-                return None;
-            }
+    observer: &mut dyn RunObserver,
+) -> Result<LadderResult, RunError> {
+    let closed_loop = run::run(plan, None, observer)?;
+    let max_rate = closed_loop.total.ok() as f64 * plan.batch as f64 / closed_loop.secs;
+    let mut partial_reasons = output::find_problems(plan, &closed_loop).partial;
+    let closed_json = output::run_json(plan, &closed_loop, None);
+    let mut steps: Vec<RateStep> = Vec::new();
+    let mut index = 0;
+    let mut store =
+        |plan: &Plan, measurement: &run::Measurement, json: &Value, name: &str| -> Option<String> {
+            index += 1;
+            let dir = dir?.join("steps").join(format!("{index:02}-{name}"));
+            results::write(&dir, plan, measurement, json)
+                .err()
+                .map(|error| format!("{}: {error}", dir.display()))
         };
-        let faults = output::faults(&step, &measured);
-        let json = output::json(&step, &measured, None);
-        partial.extend(store(&step, &measured, &json, &format!("{rate:.0}")));
-        let stop = !measured.notes.is_empty();
-        partial.extend(faults.partial);
-        let mut misses = Vec::new();
-        let all = measured.total.all();
-        let latency = all.latency.value_at_quantile(objective.quantile);
-        if latency > objective.at_most_ns {
-            misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
-        }
-        if all.errors > 0 {
-            misses.push(format!("{} errors", all.errors));
-        }
-        let reached = all.ok as f64 / measured.secs;
-        if reached < output::keeps_up_from(rate, measured.secs, objective.at_most_ns) {
-            misses.push(format!("{reached:.0}/s of {rate:.0}/s"));
-        }
-        let keeps = misses.is_empty();
-        rungs.push(Rung { rate, json, misses, invalid: !faults.invalid.is_empty() });
-        (!stop).then_some(keeps)
-    };
-    let (mut kept, mut missed) = (0.0, most);
+    partial_reasons.extend(store(plan, &closed_loop, &closed_json, "closed"));
+    let mut try_rate =
+        |rate: f64, steps: &mut Vec<RateStep>, partial_reasons: &mut Vec<String>| -> Option<bool> {
+            let step_plan = Plan { rate, preload: false, ..plan.clone() };
+            let measurement = match run::run(&step_plan, None, observer) {
+                Ok(measurement) => measurement,
+                Err(error) => {
+                    partial_reasons.push(format!("at {rate:.0}/s: {}", error.into_message()));
+                    return None;
+                }
+            };
+            let problems = output::find_problems(&step_plan, &measurement);
+            let json = output::run_json(&step_plan, &measurement, None);
+            partial_reasons.extend(store(&step_plan, &measurement, &json, &format!("{rate:.0}")));
+            let should_stop = !measurement.notes.is_empty();
+            partial_reasons.extend(problems.partial);
+            let mut misses = Vec::new();
+            let stats = measurement.total.combined();
+            let latency = stats.latency.value_at_quantile(objective.quantile);
+            if latency > objective.at_most_ns {
+                misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
+            }
+            if stats.errors > 0 {
+                misses.push(format!("{} errors", stats.errors));
+            }
+            let achieved_rate = stats.ok as f64 / measurement.secs;
+            if achieved_rate < output::min_sustained_rate(rate, measurement.secs, objective.at_most_ns) {
+                misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
+            }
+            let meets_objective = misses.is_empty();
+            steps.push(RateStep { rate, json, misses, invalid: !problems.invalid.is_empty() });
+            (!should_stop).then_some(meets_objective)
+        };
+    let (mut passing_rate, mut failing_rate) = (0.0, max_rate);
     let mut misses = 0;
-    if partial.is_empty() && most > 0.0 {
-        for share in SHARES {
-            let rate = whole(most * share);
-            match try_rate(rate, &mut rungs, &mut partial) {
-                Some(true) if misses == 0 => kept = rate,
+    if partial_reasons.is_empty() && max_rate > 0.0 {
+        for fraction in RATE_FRACTIONS {
+            let rate = round_rate(max_rate * fraction);
+            match try_rate(rate, &mut steps, &mut partial_reasons) {
+                Some(true) if misses == 0 => passing_rate = rate,
                 Some(true) => {}
                 Some(false) => {
                     if misses == 0 {
-                        missed = rate;
+                        failing_rate = rate;
                     }
                     misses += 1;
                 }
@@ -138,83 +146,84 @@ pub fn climb(
                 break; // The curve has enough points beyond the objective.
             }
         }
-        for _ in 0..HALVINGS {
-            if !partial.is_empty() {
+        for _ in 0..BISECTION_STEPS {
+            if !partial_reasons.is_empty() {
                 break;
             }
-            let middle = whole((kept + missed) / 2.0);
-            match try_rate(middle, &mut rungs, &mut partial) {
-                Some(true) => kept = middle,
-                Some(false) => missed = middle,
+            let middle = round_rate((passing_rate + failing_rate) / 2.0);
+            match try_rate(middle, &mut steps, &mut partial_reasons) {
+                Some(true) => passing_rate = middle,
+                Some(false) => failing_rate = middle,
                 None => break,
             }
         }
     }
-    rungs.sort_by(|one, other| one.rate.total_cmp(&other.rate));
-    Ok(report(plan, objective, most, kept, rungs, closed_json, partial))
+    steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
+    Ok(report(plan, objective, max_rate, passing_rate, steps, closed_json, partial_reasons))
 }
 
 /// Rounds a rate before it is tried, so that the reported rate is exactly the one that ran.
-fn whole(rate: f64) -> f64 {
+fn round_rate(rate: f64) -> f64 {
     (rate * 1000.0).round() / 1000.0
 }
 
 fn report(
     plan: &Plan,
     objective: &Objective,
-    most: f64,
-    kept: f64,
-    rungs: Vec<Rung>,
-    closed: Value,
-    partial: Vec<String>,
-) -> Climbed {
-    let mut text = format!("closed loop: {most:.0} ops/s; open loops of {} s each:\n", plan.secs);
+    max_rate: f64,
+    passing_rate: f64,
+    steps: Vec<RateStep>,
+    closed_loop: Value,
+    partial_reasons: Vec<String>,
+) -> LadderResult {
+    let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
     let _ = writeln!(
         text,
         "{:>12} {:>12} {:>10} {:>10} {:>10}",
         "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us"
     );
-    let mut steps = Vec::new();
-    for rung in &rungs {
-        let cell = |field: &str| rung.json[field].as_f64().unwrap_or(0.0);
-        let verdict = match (rung.misses.is_empty(), rung.invalid) {
-            (_, true) => format!("INVALID: {}", rung.json["invalid"][0].as_str().unwrap_or_default()),
+    let mut steps_json = Vec::new();
+    for step in &steps {
+        let cell = |field: &str| step.json[field].as_f64().unwrap_or(0.0);
+        let verdict = match (step.misses.is_empty(), step.invalid) {
+            (_, true) => format!("INVALID: {}", step.json["invalid"][0].as_str().unwrap_or_default()),
             (true, _) => "kept".into(),
-            (false, _) => format!("missed: {}", rung.misses.join(", ")),
+            (false, _) => format!("missed: {}", step.misses.join(", ")),
         };
         let _ = writeln!(
             text,
             "{:>12.0} {:>12.0} {:>10.0} {:>10.0} {:>10.0}  {verdict}",
-            rung.rate,
+            step.rate,
             cell("ops_per_s"),
             cell("p50_us"),
             cell("p99_us"),
             cell("p999_us")
         );
-        steps.push(json!({ "rate": rung.rate, "kept": rung.misses.is_empty(), "misses": rung.misses,
-            "result": rung.json }));
+        steps_json.push(json!({ "rate": step.rate, "kept": step.misses.is_empty(), "misses": step.misses,
+            "result": step.json }));
     }
-    // A step that the client invalidated matters only if the result depends on it.
-    let invalid = rungs.iter().any(|rung| rung.invalid && rung.rate <= kept.max(most * SHARES[0]));
-    let found = if kept > 0.0 { output::round(kept) } else { Value::Null };
-    let _ = match kept > 0.0 {
-        true => writeln!(text, "highest rate found that keeps {}: {kept:.0}/s", objective.text),
+    // A step in which the client was too slow invalidates the result only if the result depends on that step.
+    let invalid =
+        steps.iter().any(|step| step.invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
+    let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
+    let _ = match passing_rate > 0.0 {
+        true => writeln!(text, "highest rate found that keeps {}: {passing_rate:.0}/s", objective.text),
         false => writeln!(text, "no rate that was tried keeps {}", objective.text),
     };
     if invalid {
         text.push_str("INVALID: the result depends on a step in which the client was too slow\n");
     }
-    partial.iter().for_each(|why| text.push_str(&format!("PARTIAL: {why}\n")));
+    partial_reasons.iter().for_each(|error| text.push_str(&format!("PARTIAL: {error}\n")));
     let reason = if invalid {
         vec!["the result depends on a step in which the client was too slow"]
     } else {
         Vec::new()
     };
     let json = json!({
-        "objective": objective, "closed_ops_per_s": output::round(most), "within_per_s": found,
-        "invalid": reason, "partial": partial, "steps": steps, "closed": closed, "plan": plan,
+        "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
+        "invalid": reason, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop, "plan": plan,
     });
-    Climbed { json, text, partial: !partial.is_empty(), invalid }
+    LadderResult { json, text, is_partial: !partial_reasons.is_empty(), invalid }
 }
 
 #[cfg(test)]
@@ -223,31 +232,31 @@ mod tests {
 
     #[test]
     fn the_required_rate_allows_for_requests_in_flight_at_the_end() {
-        let asked = |text: &str, secs| {
+        let required_rate = |text: &str, secs| {
             let objective: Objective = text.parse().expect("an objective");
-            output::keeps_up_from(1000.0, secs, objective.at_most_ns)
+            output::min_sustained_rate(1000.0, secs, objective.at_most_ns)
         };
-        assert!((asked("p99<=5ms", 1.0) - 985.0).abs() < 1e-6);
-        assert!((asked("p99<=5ms", 10.0) - 989.5).abs() < 1e-6);
-        // Even under a lax objective half of the rate is not enough.
-        assert!((asked("p99<=5s", 1.0) - 940.0).abs() < 1e-6);
+        assert!((required_rate("p99<=5ms", 1.0) - 985.0).abs() < 1e-6);
+        assert!((required_rate("p99<=5ms", 10.0) - 989.5).abs() < 1e-6);
+        // Even a lax objective requires nearly the full rate.
+        assert!((required_rate("p99<=5s", 1.0) - 940.0).abs() < 1e-6);
     }
 
     #[test]
     fn the_reported_rate_equals_the_tested_rate() {
         for rate in [12_345.0 * 0.7, 8_643.0 * 0.9625, 77_777.0 * 0.98125] {
-            assert_eq!(output::round(whole(rate)).as_f64(), Some(whole(rate)));
+            assert_eq!(output::round(round_rate(rate)).as_f64(), Some(round_rate(rate)));
         }
     }
 
     #[test]
-    fn objectives_are_read() {
-        let read = |text: &str| text.parse::<Objective>().map(|read| (read.quantile, read.at_most_ns));
-        assert_eq!(read("p99<=5ms"), Ok((0.99, 5_000_000)));
-        assert_eq!(read("p99.9 <= 250us"), Ok((0.9990000000000001, 250_000)));
-        assert_eq!(read("max<=1.5s"), Ok((1.0, 1_500_000_000)));
-        for wrong in ["p99", "p99<5ms", "p101<=5ms", "p99<=5", "p99<=0ms", "mean<=1ms"] {
-            assert!(read(wrong).is_err(), "{wrong}");
+    fn objectives_are_parsed() {
+        let parse = |text: &str| text.parse::<Objective>().map(|parse| (parse.quantile, parse.at_most_ns));
+        assert_eq!(parse("p99<=5ms"), Ok((0.99, 5_000_000)));
+        assert_eq!(parse("p99.9 <= 250us"), Ok((0.9990000000000001, 250_000)));
+        assert_eq!(parse("max<=1.5s"), Ok((1.0, 1_500_000_000)));
+        for invalid in ["p99", "p99<5ms", "p101<=5ms", "p99<=5", "p99<=0ms", "mean<=1ms"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The commands, and how each of them ends.
+//! Runs the subcommands and determines their exit codes.
 
 pub mod abuse;
 pub mod args;
@@ -15,66 +15,66 @@ use args::Command;
 
 use crate::load::progress::Progress;
 use crate::plan::Plan;
-use crate::words::{Exit, Failure};
+use crate::types::{Exit, Failure};
 
 pub fn main(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Run(args) => run_command(*args),
         Command::List => {
             print!("{}", crate::plan::workload::list());
-            Ok(Exit::Done)
+            Ok(Exit::Success)
         }
         Command::Compare(args) => compare_command(&args),
-        Command::Report(args) => crate::results::report::command(&args),
+        Command::Report(args) => crate::results::report::run_command(&args),
         Command::Env(args) => {
-            println!("{:#}", crate::cluster::env::json(&args.data));
-            Ok(Exit::Done)
+            println!("{:#}", crate::cluster::env::describe(&args.data));
+            Ok(Exit::Success)
         }
         Command::Verify(args) => verify_command(&args),
         Command::Idle(args) => {
-            let figures = crate::sessions::run(&args)
+            let metrics = crate::sessions::run(&args)
                 .map_err(|error| Failure::new(Exit::Partial, error.to_string()))?;
-            print!("{figures}");
-            Ok(Exit::Done)
+            print!("{metrics}");
+            Ok(Exit::Success)
         }
         Command::Abuse(args) => {
-            let (args, _servers) = started(*args, |args| (&mut args.place, &args.programs))?;
-            abuse::command(&args)
+            let (args, _servers) = start_servers(*args, |args| (&mut args.place, &args.programs))?;
+            abuse::run_command(&args)
         }
         Command::Null(args) => null_command(&args),
         Command::Part => {
-            crate::load::part::obey().map_err(|why| Failure::new(Exit::Usage, why))?;
-            Ok(Exit::Done)
+            crate::load::subprocess::run_child().map_err(|error| Failure::new(Exit::Usage, error))?;
+            Ok(Exit::Success)
         }
     }
 }
 
-fn run_command(args: args::Run) -> Result<Exit, Failure> {
-    let (args, _servers) = started(args, |args| (&mut args.place, &args.programs))?;
-    run_there(&args)
+fn run_command(args: args::RunArgs) -> Result<Exit, Failure> {
+    let (args, _servers) = start_servers(args, |args| (&mut args.place, &args.programs))?;
+    run_workload(&args)
 }
 
-/// Starts the servers if a system is given by name, and no cluster or server. They stop when the second value is dropped.
-fn started<A>(
+/// Starts a cluster if the arguments specify a system but no running cluster or servers. Dropping the returned cluster stops it.
+fn start_servers<A>(
     mut args: A,
-    place: impl Fn(&mut A) -> (&mut crate::plan::args::Place, &crate::cluster::systems::Where),
-) -> Result<(A, Option<crate::cluster::systems::Running>), Failure> {
-    let (at, programs) = place(&mut args);
-    let (Some(system), None, true) = (at.system, &at.cluster, at.servers.is_empty()) else {
+    select_args: impl Fn(&mut A) -> (&mut crate::plan::args::TargetArgs, &crate::cluster::systems::ProgramPaths),
+) -> Result<(A, Option<crate::cluster::systems::RunningCluster>), Failure> {
+    let (target, programs) = select_args(&mut args);
+    let (Some(system), None, true) = (target.system, &target.cluster, target.servers.is_empty()) else {
         return Ok((args, None));
     };
-    let running = crate::cluster::systems::Running::start(system, programs)
-        .map_err(|why| Failure::new(Exit::CannotConnect, why))?;
-    at.cluster = Some(running.cluster());
-    Ok((args, Some(running)))
+    let cluster = crate::cluster::systems::RunningCluster::start(system, programs)
+        .map_err(|error| Failure::new(Exit::CannotConnect, error))?;
+    target.cluster = Some(cluster.cluster_file());
+    Ok((args, Some(cluster)))
 }
 
-fn run_there(args: &args::Run) -> Result<Exit, Failure> {
+fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
     let plan = Plan::with_fault(&args.place, &args.load, &args.fault, args.check)
         .and_then(crate::load::run::choose_servers)
-        .map_err(|why| Failure::new(Exit::Usage, why))?;
+        .map_err(|error| Failure::new(Exit::Usage, error))?;
     if let Some(dir) = &args.results {
-        crate::results::claim(dir).map_err(|why| Failure::new(Exit::Usage, why))?;
+        crate::results::prepare_dir(dir).map_err(|error| Failure::new(Exit::Usage, error))?;
     }
     if let Some(objective) = &args.ladder {
         return ladder_command(args, &plan, objective);
@@ -88,112 +88,117 @@ fn run_there(args: &args::Run) -> Result<Exit, Failure> {
         let name = format!("loadgen-{}.jsonl", std::process::id());
         args.history.clone().unwrap_or_else(|| std::env::temp_dir().join(name))
     });
-    let measured = crate::load::run::run(&plan, history.as_ref(), &mut progress);
+    let measurement = crate::load::run::run(&plan, history.as_ref(), &mut progress);
     progress.clear();
-    let mut measured = crate::load::run::Measured { ceiling, ..measured.map_err(Failure::from)? };
+    let mut measurement = crate::load::run::Measurement { ceiling, ..measurement.map_err(Failure::from)? };
     let report = history.as_ref().and_then(|path| {
-        let checked = check_history(path, &measured.history, args.history.is_some());
-        // The figures are still reported, with a note that the history was not checked.
-        checked.map_err(|why| measured.notes.push(format!("the history was not checked: {why}"))).ok()
+        let result = check_history(path, &measurement.history, args.history.is_some());
+        // The measurements are still reported, with a note that the history was not checked.
+        result.map_err(|error| measurement.notes.push(format!("the history was not checked: {error}"))).ok()
     });
     if let Some(dir) = &args.results {
-        let json = crate::results::output::json(&plan, &measured, report.as_ref());
-        if let Err(error) = crate::results::write(dir, &plan, &measured, &json) {
-            let why = format!("{}: {error}; the printed figures were not saved completely", dir.display());
-            eprintln!("loadgen: {why}");
-            measured.notes.push(why);
+        let json = crate::results::output::run_json(&plan, &measurement, report.as_ref());
+        if let Err(error) = crate::results::write(dir, &plan, &measurement, &json) {
+            let error = format!("{}: {error}; the printed figures were not saved completely", dir.display());
+            eprintln!("loadgen: {error}");
+            measurement.notes.push(error);
         }
     }
     if args.json {
-        println!("{}", crate::results::output::json(&plan, &measured, report.as_ref()));
+        println!("{}", crate::results::output::run_json(&plan, &measurement, report.as_ref()));
     } else {
-        print!("{}", crate::results::output::table(&plan, &measured, report.as_ref()));
+        print!("{}", crate::results::output::format_table(&plan, &measurement, report.as_ref()));
     }
     if report.is_some_and(|report| !report.passed()) {
         return Ok(Exit::CheckFailed);
     }
-    let faults = crate::results::output::faults(&plan, &measured);
-    Ok(match (faults.partial.is_empty(), faults.invalid.is_empty()) {
+    let problems = crate::results::output::find_problems(&plan, &measurement);
+    Ok(match (problems.partial.is_empty(), problems.invalid.is_empty()) {
         (false, _) => Exit::Partial,
         (true, false) => Exit::Invalid,
-        (true, true) => Exit::Done,
+        (true, true) => Exit::Success,
     })
 }
 
-fn ladder_command(args: &args::Run, plan: &Plan, objective: &ladder::Objective) -> Result<Exit, Failure> {
+fn ladder_command(args: &args::RunArgs, plan: &Plan, objective: &ladder::Objective) -> Result<Exit, Failure> {
     if plan.job.is_some() {
         return Err(Failure::new(Exit::Usage, "--ladder is for loads of reads and writes"));
     }
     let mut progress = Progress::new();
-    let climbed = ladder::climb(plan, objective, args.results.as_deref(), &mut progress);
+    let result = ladder::find_max_rate(plan, objective, args.results.as_deref(), &mut progress);
     progress.clear();
-    let mut climbed = climbed.map_err(Failure::from)?;
+    let mut result = result.map_err(Failure::from)?;
     if let Some(dir) = &args.results
-        && let Err(error) = crate::results::write_ladder(dir, &climbed.json)
+        && let Err(error) = crate::results::write_ladder(dir, &result.json)
     {
         eprintln!("loadgen: {}: {error}; the printed figures were not saved completely", dir.display());
-        climbed.partial = true;
+        result.is_partial = true;
     }
     if args.json {
-        println!("{}", climbed.json);
+        println!("{}", result.json);
     } else {
-        print!("{}", climbed.text);
+        print!("{}", result.text);
     }
-    Ok(match (climbed.partial, climbed.invalid) {
+    Ok(match (result.is_partial, result.invalid) {
         (true, _) => Exit::Partial,
         (false, true) => Exit::Invalid,
-        (false, false) => Exit::Done,
+        (false, false) => Exit::Success,
     })
 }
 
 fn job_command(
-    args: &args::Run,
+    args: &args::RunArgs,
     plan: &Plan,
-    job: crate::words::Job,
+    job: crate::types::Job,
     ceiling: Option<crate::load::ceiling::Ceiling>,
 ) -> Result<Exit, Failure> {
     if args.check || args.fault.fault_at.is_some() {
         return Err(Failure::new(Exit::Usage, "this workload takes neither --check nor --fault-at"));
     }
-    let mut ended = crate::jobs::run(plan, job).map_err(Failure::from)?;
+    let mut result = crate::jobs::run(plan, job).map_err(Failure::from)?;
     if let Some(ceiling) = ceiling {
-        let bound = ended.figures.get("ops_per_s").and_then(serde_json::Value::as_f64);
-        let bound = bound.is_some_and(|ops| ops > ceiling.ops_per_s * crate::load::ceiling::SHARE_MAX);
-        ended.figures.insert("ceiling".into(), serde_json::json!(ceiling));
-        ended.figures.insert("client_bound".into(), bound.into());
+        let client_bound = result.metrics.get("ops_per_s").and_then(serde_json::Value::as_f64);
+        let client_bound = client_bound
+            .is_some_and(|ops| ops > ceiling.ops_per_s * crate::load::ceiling::CLIENT_BOUND_FRACTION);
+        result.metrics.insert("ceiling".into(), serde_json::json!(ceiling));
+        result.metrics.insert("client_bound".into(), client_bound.into());
     }
-    let json = crate::jobs::json(plan, &ended);
+    let json = crate::jobs::to_json(plan, &result);
     if let Some(dir) = &args.results
-        && let Err(error) = crate::results::write_job(dir, &json, &ended.latency)
+        && let Err(error) = crate::results::write_job(dir, &json, &result.latency)
     {
-        let why = format!("{}: {error}; the printed figures were not saved completely", dir.display());
-        eprintln!("loadgen: {why}");
-        ended.partial.push(why);
+        let error = format!("{}: {error}; the printed figures were not saved completely", dir.display());
+        eprintln!("loadgen: {error}");
+        result.problems.push(error);
     }
     if args.json {
-        println!("{}", crate::jobs::json(plan, &ended))
+        println!("{}", crate::jobs::to_json(plan, &result))
     } else {
-        print!("{}", crate::jobs::text(plan, &ended))
+        print!("{}", crate::jobs::to_text(plan, &result))
     }
-    Ok(if ended.partial.is_empty() { Exit::Done } else { Exit::Partial })
+    Ok(if result.problems.is_empty() { Exit::Success } else { Exit::Partial })
 }
 
-/// Puts the threads' parts together and verifies the whole.
-fn check_history(path: &Path, parts: &[PathBuf], keep: bool) -> Result<crate::check::verify::Report, String> {
-    let local = |error: std::io::Error| format!("{}: {error}", path.display());
-    let mut whole = File::create(path).map_err(local)?;
+/// Concatenates the per-thread history files and verifies the result.
+fn check_history(
+    path: &Path,
+    parts: &[PathBuf],
+    keep_file: bool,
+) -> Result<crate::check::verify::Report, String> {
+    let path_error = |error: std::io::Error| format!("{}: {error}", path.display());
+    let mut merged = File::create(path).map_err(path_error)?;
     for part in parts {
-        std::io::copy(&mut File::open(part).map_err(local)?, &mut whole).map_err(local)?;
-        std::fs::remove_file(part).map_err(local)?;
+        std::io::copy(&mut File::open(part).map_err(path_error)?, &mut merged).map_err(path_error)?;
+        std::fs::remove_file(part).map_err(path_error)?;
     }
-    let lines = crate::check::verify::load(path)?;
-    if !keep {
-        std::fs::remove_file(path).map_err(local)?;
+    let entries = crate::check::verify::load(path)?;
+    if !keep_file {
+        std::fs::remove_file(path).map_err(path_error)?;
     }
-    Ok(crate::check::verify::verify(lines))
+    Ok(crate::check::verify::verify(entries))
 }
 
-fn compare_command(args: &args::Compare) -> Result<Exit, Failure> {
+fn compare_command(args: &args::CompareArgs) -> Result<Exit, Failure> {
     let outcome = compare::compare(args)?;
     if args.json {
         println!("{}", outcome.json);
@@ -203,37 +208,37 @@ fn compare_command(args: &args::Compare) -> Result<Exit, Failure> {
     Ok(outcome.exit)
 }
 
-fn verify_command(args: &args::Verify) -> Result<Exit, Failure> {
-    let lines = crate::check::verify::load(&args.file).map_err(|why| Failure::new(Exit::Usage, why))?;
-    let report = crate::check::verify::verify(lines);
+fn verify_command(args: &args::VerifyArgs) -> Result<Exit, Failure> {
+    let entries = crate::check::verify::load(&args.file).map_err(|error| Failure::new(Exit::Usage, error))?;
+    let report = crate::check::verify::verify(entries);
     if args.json {
         println!("{}", serde_json::json!(report));
     } else {
-        print!("{}", report.text());
+        print!("{}", report.to_text());
     }
-    Ok(if report.passed() { Exit::Done } else { Exit::CheckFailed })
+    Ok(if report.passed() { Exit::Success } else { Exit::CheckFailed })
 }
 
-fn null_command(args: &args::Null) -> Result<Exit, Failure> {
-    let usage = |why: String| Failure::new(Exit::Usage, why);
-    let address = crate::plan::resolve(&args.listen).map_err(usage)?;
-    if args.protocol == crate::words::Protocol::Dns {
-        let socket = UdpSocket::bind(address).map_err(|error| usage(format!("{address}: {error}")))?;
-        println!("listening on {}", socket.local_addr().map_err(|error| usage(error.to_string()))?);
+fn null_command(args: &args::NullArgs) -> Result<Exit, Failure> {
+    let usage_error = |error: String| Failure::new(Exit::Usage, error);
+    let address = crate::plan::resolve(&args.listen).map_err(usage_error)?;
+    if args.protocol == crate::types::Protocol::Dns {
+        let socket = UdpSocket::bind(address).map_err(|error| usage_error(format!("{address}: {error}")))?;
+        println!("listening on {}", socket.local_addr().map_err(|error| usage_error(error.to_string()))?);
         return crate::null::dns::serve(&socket)
-            .map(|()| Exit::Done)
+            .map(|()| Exit::Success)
             .map_err(|error| Failure::new(Exit::Partial, error.to_string()));
     }
     let listener = TcpListener::bind(address)
-        .map_err(|error| usage(format!("{address}: {error}; pass another --listen")))?;
-    let address = listener.local_addr().map_err(|error| usage(error.to_string()))?;
+        .map_err(|error| usage_error(format!("{address}: {error}; pass another --listen")))?;
+    let address = listener.local_addr().map_err(|error| usage_error(error.to_string()))?;
     println!("listening on {address}");
     let _ = std::io::stdout().flush();
-    let stall = args.stall_at.zip(args.stall_ms).map(|(at, length)| crate::null::Stall {
-        at: Duration::from_secs_f64(at),
-        length: Duration::from_millis(length),
+    let stall = args.stall_at.zip(args.stall_ms).map(|(start_secs, duration_ms)| crate::null::Stall {
+        start_after: Duration::from_secs_f64(start_secs),
+        duration: Duration::from_millis(duration_ms),
     });
     crate::null::serve(args.protocol, listener, args.value_size, stall)
         .map_err(|error| Failure::new(Exit::Partial, error.to_string()))?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

@@ -1,178 +1,208 @@
-//! Consul's checks that a service must renew: what thousands of them cost, and whether a check turns critical, or a
-//! session ends, although its owner renews it.
+//! Jobs for Consul's TTL checks. They measure the cost of thousands of checks, and detect checks or sessions that expire although
+//! their owner renews them.
 
 use std::collections::HashSet;
 
 use serde_json::Map;
 
-use super::leases::on_schedule;
-use super::{JobResult, Party, SESSION_MS};
-use crate::clock::{MILLI, SECOND, run_number};
-use crate::load::crowd::consul::Own;
-use crate::load::crowd::{Ask, Crowd, Event, Talk};
+use super::leases::renew_on_schedule;
+use super::{JobContext, JobResult, SESSION_MS};
+use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::load::pool::consul::ConsulRequest;
+use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 
-/// The TTL of a check. It is renewed three times as often.
+/// The TTL of a check. A check is renewed three times per TTL.
 const TTL_S: u64 = 30;
-const EVERY: u64 = 10 * SECOND;
+const RENEW_INTERVAL: u64 = 10 * SECOND;
 /// Registrations in flight on each connection.
-const FLIGHT: usize = 4;
+const IN_FLIGHT: usize = 4;
 
-/// Instances of one service, each with a check at the agent that its connection goes to.
+/// The instances of one service. Each has a TTL check at the agent that its client is connected to.
 struct Checks {
     service: String,
-    /// For each instance, the member of the crowd that renews its check.
-    members: Vec<usize>,
+    /// For each instance, the index of the client that renews its check.
+    clients: Vec<usize>,
 }
 
 impl Checks {
-    fn register<T: Talk>(party: &mut Party<'_, T>, first: usize, ttl_s: u64) -> Result<Checks, Trouble> {
-        let (service, count) = (format!("loadgen-{}", run_number()), party.plan.clients());
-        let mut members = vec![first; count];
-        let ask = |crowd: &mut Crowd<T>, member, nth: usize, tag| {
-            members[nth] = member;
-            let id = format!("{service}-{nth}");
-            crowd.ask(member, Ask::Consul(Own::Register { service: &service, id: &id, ttl_s }), tag);
+    fn register<T: ClientProtocol>(
+        ctx: &mut JobContext<'_, T>,
+        first_client: usize,
+        ttl_s: u64,
+    ) -> Result<Checks, RunError> {
+        let (service, count) = (format!("loadgen-{}", unique_run_id()), ctx.plan.clients());
+        let mut clients = vec![first_client; count];
+        let send = |pool: &mut ClientPool<T>, client, index: usize, tag| {
+            clients[index] = client;
+            let id = format!("{service}-{index}");
+            pool.send(
+                client,
+                Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }),
+                tag,
+            );
         };
-        let all = first..first + party.plan.conns;
-        party.insist(all, count, FLIGHT, ask, "checks could not be registered")?;
-        Ok(Checks { service, members })
+        let client_range = first_client..first_client + ctx.plan.conns;
+        ctx.run_batch_with_retries(client_range, count, IN_FLIGHT, send, "checks could not be registered")?;
+        Ok(Checks { service, clients })
     }
 
-    fn report<T: Talk>(&self, crowd: &mut Crowd<T>, nth: usize, tag: u32) {
-        let id = format!("{}-{nth}", self.service);
-        crowd.ask(self.members[nth], Ask::Consul(Own::Report { id: &id, well: true }), tag);
+    fn renew<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, index: usize, tag: u32) {
+        let id = format!("{}-{index}", self.service);
+        pool.send(
+            self.clients[index],
+            Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }),
+            tag,
+        );
     }
 
-    /// The number of passing checks, as this member's server knows it.
-    fn passing<T: Talk>(&self, party: &mut Party<'_, T>, member: usize) -> Result<i64, Trouble> {
-        party.look(member, Ask::Consul(Own::Passing(&self.service)))
+    /// Returns the number of passing checks according to the server of `client`.
+    fn count_passing<T: ClientProtocol>(
+        &self,
+        ctx: &mut JobContext<'_, T>,
+        client: usize,
+    ) -> Result<i64, RunError> {
+        ctx.query_number(client, Request::Consul(ConsulRequest::CountPassing(&self.service)))
     }
 
-    /// Agents report their checks to the catalog with a delay.
-    fn await_all<T: Talk>(&self, party: &mut Party<'_, T>, member: usize) -> Result<(), Trouble> {
-        let until = party.clock.now() + PATIENCE;
-        while self.passing(party, member)? < self.members.len() as i64 {
-            if party.clock.now() > until {
-                return Err(Trouble::Prepare("the catalog does not show all checks in time".into()));
+    /// Waits until the catalog shows all checks as passing. Agents sync their checks to the catalog with a delay.
+    fn wait_until_passing<T: ClientProtocol>(
+        &self,
+        ctx: &mut JobContext<'_, T>,
+        client: usize,
+    ) -> Result<(), RunError> {
+        let deadline = ctx.clock.now() + TIMEOUT;
+        while self.count_passing(ctx, client)? < self.clients.len() as i64 {
+            if ctx.clock.now() > deadline {
+                return Err(RunError::Prepare("the catalog does not show all checks in time".into()));
             }
-            party.pause(100 * MILLI);
+            ctx.pause(100 * MILLI);
         }
         Ok(())
     }
 
     /// Removes the instances, so that they do not affect later measurements.
-    fn deregister<T: Talk>(&self, party: &mut Party<'_, T>) {
-        for (nth, &member) in self.members.iter().enumerate() {
-            let id = format!("{}-{nth}", self.service);
-            party.crowd.ask(member, Ask::Consul(Own::Deregister(&id)), nth as u32);
+    fn deregister<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) {
+        for (index, &client) in self.clients.iter().enumerate() {
+            let id = format!("{}-{index}", self.service);
+            ctx.pool.send(client, Request::Consul(ConsulRequest::Deregister(&id)), index as u32);
         }
-        let mut left = self.members.len();
-        let _ = party.hear_until(party.clock.now() + PATIENCE, |_, heard| {
-            left -= usize::from(matches!(heard.event, Event::Done { .. }));
-            Ok(left == 0)
+        let mut remaining = self.clients.len();
+        let _ = ctx.run_until(ctx.clock.now() + TIMEOUT, |_, received| {
+            remaining -= usize::from(matches!(received.event, Event::Done { .. }));
+            Ok(remaining == 0)
         });
     }
 }
 
-const PATIENCE: u64 = 60 * SECOND;
+const TIMEOUT: u64 = 60 * SECOND;
 
-pub fn renew<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let first = party.invite(plan.conns)?;
-    let checks = Checks::register(&mut party, first, TTL_S)?;
-    checks.await_all(&mut party, first)?;
-    let renewed = |event| match event {
+pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let checks = Checks::register(&mut ctx, first_client, TTL_S)?;
+    checks.wait_until_passing(&mut ctx, first_client)?;
+    let parse_renewal = |event| match event {
         Event::Done { tag, code, .. } => Some((tag as usize, code == 0)),
         _ => None,
     };
-    let ask = |crowd: &mut Crowd<T>, nth| checks.report(crowd, nth, nth as u32);
-    let mut ended = on_schedule(&mut party, EVERY, ask, renewed)?;
-    if ended.partial.is_empty() {
-        let critical = checks.members.len() as i64 - checks.passing(&mut party, first)?;
-        ended.figures.insert("critical".into(), critical.into());
-        checks.deregister(&mut party);
+    let send = |pool: &mut ClientPool<T>, index| checks.renew(pool, index, index as u32);
+    let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, parse_renewal)?;
+    if result.problems.is_empty() {
+        let critical = checks.clients.len() as i64 - checks.count_passing(&mut ctx, first_client)?;
+        result.metrics.insert("critical".into(), critical.into());
+        checks.deregister(&mut ctx);
     }
-    Ok(ended)
+    Ok(result)
 }
 
 /// The shortest TTL that Consul accepts for a session.
 const SHORT_TTL_S: u64 = 10;
-const LOOK_EVERY: u64 = 100 * MILLI;
-const REPORT: u32 = 1;
-const SESSION: u32 = 2;
-const LOOK: u32 = 3;
+const POLL_INTERVAL: u64 = 100 * MILLI;
+const TAG_CHECK: u32 = 1;
+const TAG_SESSION: u32 = 2;
+const TAG_POLL: u32 = 3;
 
-/// Runs beside a fail-over, on servers that stay up: each check, and a session for each connection, is renewed once a
-/// second.
-pub fn vigil<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let clock = party.clock;
-    let looking = party.invite(plan.servers.len())?;
-    let lookers = looking..looking + plan.servers.len();
-    let first = party.invite(plan.conns)?;
-    party.open_each(first, plan.conns, Ask::Consul(Own::Session(SHORT_TTL_S)))?;
-    let checks = Checks::register(&mut party, first, SHORT_TTL_S)?;
-    let (began, count) = (clock.now(), plan.clients());
-    let until = began + plan.secs * SECOND;
-    let (mut renewals, mut looks, mut redials) = (0, 0, 0u64);
-    let (mut ended, mut forgotten) = (HashSet::new(), 0u64);
-    let (mut fewest, mut looked, mut latency) = (count as i64, 0u64, histogram());
-    // Agents report their checks to the catalog with a delay. A server is judged once it has seen all of them.
-    let mut complete = HashSet::new();
-    while clock.now() < until {
+/// Renews every check, and one session per connection, once a second, and counts those that expire anyway. Run it against the
+/// surviving servers during a failover.
+pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let clock = ctx.clock;
+    let first_poller = ctx.connect_clients(plan.servers.len())?;
+    let pollers = first_poller..first_poller + plan.servers.len();
+    let first_client = ctx.connect_clients(plan.conns)?;
+    ctx.open_sessions_with(
+        first_client,
+        plan.conns,
+        Request::Consul(ConsulRequest::CreateSession(SHORT_TTL_S)),
+    )?;
+    let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
+    let (start, count) = (clock.now(), plan.clients());
+    let deadline = start + plan.secs * SECOND;
+    let (mut renewals, mut poll_rounds, mut redials) = (0, 0, 0u64);
+    let (mut ended_sessions, mut lost_checks) = (HashSet::new(), 0u64);
+    let (mut min_passing, mut polls, mut latency) = (count as i64, 0u64, histogram());
+    // Agents sync their checks to the catalog with a delay, so a server's polls count only after it has seen all checks pass.
+    let mut synced_pollers = HashSet::new();
+    while clock.now() < deadline {
         let now = clock.now();
-        while began + renewals * SECOND / count as u64 <= now {
-            let nth = renewals as usize % count;
-            checks.report(&mut party.crowd, nth, REPORT);
-            if nth < plan.conns {
-                party.crowd.ask(first + nth, Ask::KeepAlive, SESSION);
+        while start + renewals * SECOND / count as u64 <= now {
+            let index = renewals as usize % count;
+            checks.renew(&mut ctx.pool, index, TAG_CHECK);
+            if index < plan.conns {
+                ctx.pool.send(first_client + index, Request::KeepAlive, TAG_SESSION);
             }
             renewals += 1;
         }
-        if began + looks * LOOK_EVERY <= now {
-            let passing = Ask::Consul(Own::Passing(&checks.service));
-            lookers.clone().for_each(|member| party.crowd.ask(member, passing, LOOK));
-            looks += 1;
+        if start + poll_rounds * POLL_INTERVAL <= now {
+            let passing = Request::Consul(ConsulRequest::CountPassing(&checks.service));
+            pollers.clone().for_each(|client| ctx.pool.send(client, passing, TAG_POLL));
+            poll_rounds += 1;
         }
-        party.crowd.turn(now + 10 * MILLI, &mut party.heard).map_err(super::local)?;
-        for heard in std::mem::take(&mut party.heard) {
-            match heard.event {
-                Event::Lost => {
+        ctx.pool.turn(now + 10 * MILLI, &mut ctx.events).map_err(super::local_error)?;
+        for received in std::mem::take(&mut ctx.events) {
+            match received.event {
+                Event::Disconnected => {
                     redials += 1;
-                    party.crowd.redial(heard.member, party.crowd.server(heard.member));
+                    ctx.pool.redial(received.client, ctx.pool.server(received.client));
                 }
-                // Without a leader the answer is 500, and the next renewal tries again.
-                Event::Done { tag: SESSION, code: 404, .. } => drop(ended.insert(heard.member)),
-                Event::Done { tag: REPORT, code: 404, .. } => forgotten += 1,
-                Event::Done { tag: LOOK, code: 0, value } => {
+                // Only 404 means that the session ended. A server without a leader responds with 500, and the next renewal
+                // retries.
+                Event::Done { tag: TAG_SESSION, code: 404, .. } => {
+                    drop(ended_sessions.insert(received.client))
+                }
+                Event::Done { tag: TAG_CHECK, code: 404, .. } => lost_checks += 1,
+                Event::Done { tag: TAG_POLL, code: 0, value } => {
                     if value == count as i64 {
-                        complete.insert(heard.member);
+                        synced_pollers.insert(received.client);
                     }
-                    if !complete.contains(&heard.member) {
+                    if !synced_pollers.contains(&received.client) {
                         continue;
                     }
-                    looked += 1;
-                    fewest = fewest.min(value);
-                    record(&mut latency, heard.now.saturating_sub(began + (looks - 1) * LOOK_EVERY));
+                    polls += 1;
+                    min_passing = min_passing.min(value);
+                    record(
+                        &mut latency,
+                        received.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL),
+                    );
                 }
                 _ => {}
             }
         }
     }
-    checks.deregister(&mut party);
-    let flapped = (count as i64 - fewest) as u64 + forgotten;
-    let mut figures = Map::new();
-    figures.insert("looks".into(), looked.into());
-    figures.insert("sessions_ended_early".into(), ended.len().into());
-    figures.insert("checks_flapped".into(), flapped.into());
-    figures.insert("redials".into(), redials.into());
-    figures.insert("errors".into(), (ended.len() as u64 + flapped).into());
-    let mut partial = Vec::new();
-    if complete.len() < plan.servers.len() {
-        partial.push("not every server had seen all checks before the end".into());
+    checks.deregister(&mut ctx);
+    let flapped = (count as i64 - min_passing) as u64 + lost_checks;
+    let mut metrics = Map::new();
+    metrics.insert("looks".into(), polls.into());
+    metrics.insert("sessions_ended_early".into(), ended_sessions.len().into());
+    metrics.insert("checks_flapped".into(), flapped.into());
+    metrics.insert("redials".into(), redials.into());
+    metrics.insert("errors".into(), (ended_sessions.len() as u64 + flapped).into());
+    let mut problems = Vec::new();
+    if synced_pollers.len() < plan.servers.len() {
+        problems.push("not every server had seen all checks before the end".into());
     }
-    Ok(JobResult { figures, latency, partial })
+    Ok(JobResult { metrics, latency, problems })
 }

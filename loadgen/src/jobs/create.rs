@@ -1,74 +1,74 @@
-//! Chubby's benchmark as described in ZooKeeper's paper: each worker creates a key, waits for the answer, deletes the key
-//! without waiting, and goes on with the next.
+//! Chubby's benchmark, as described in the ZooKeeper paper. Each worker repeatedly creates a key synchronously and deletes it
+//! asynchronously.
 
 use serde_json::Map;
 
-use super::{JobResult, Meter, Party, SESSION_MS};
+use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::SECOND;
-use crate::load::crowd::{Ask, Event, Talk};
+use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 
-const MAKE: u32 = 1;
-const DROP: u32 = 2;
+const TAG_CREATE: u32 = 1;
+const TAG_DELETE: u32 = 2;
 
-pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let first = party.invite(plan.conns)?;
-    let root = party.make_root(first)?;
-    let clock = party.clock;
-    let (from, until) =
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let root = ctx.create_root(first_client)?;
+    let clock = ctx.clock;
+    let (window_start, window_end) =
         (clock.now() + plan.warmup * SECOND, clock.now() + (plan.warmup + plan.secs) * SECOND);
-    let key = |member: usize, nth: u64| format!("{root}/create-{}-{nth:010}", member - first);
-    let mut asked = vec![(0u64, 0u64); plan.conns];
-    for member in first..first + plan.conns {
-        asked[member - first] = (0, clock.now());
-        party.crowd.ask(member, Ask::Make { key: &key(member, 0), ephemeral: false }, MAKE);
+    let key = |client: usize, index: u64| format!("{root}/create-{}-{index:010}", client - first_client);
+    let mut pending = vec![(0u64, 0u64); plan.conns];
+    for client in first_client..first_client + plan.conns {
+        pending[client - first_client] = (0, clock.now());
+        ctx.pool.send(client, Request::Create { key: &key(client, 0), ephemeral: false }, TAG_CREATE);
     }
     let mut latency = histogram();
-    let (mut made, mut errors, mut meter, mut last) = (0u64, 0u64, None, from);
-    let mut longest = 0;
-    let ended = party.hear_until(until, |crowd, heard| {
-        if meter.is_none() && heard.now >= from {
-            meter = Some(Meter::start(plan, clock));
+    let (mut created, mut errors, mut meter, mut last_done) = (0u64, 0u64, None, window_start);
+    let mut max_gap = 0;
+    let result = ctx.run_until(window_end, |pool, received| {
+        if meter.is_none() && received.time >= window_start {
+            meter = Some(UsageMeter::start(plan, clock));
         }
-        let inside = (from..until).contains(&heard.now);
-        match heard.event {
-            Event::Done { tag: MAKE, code, .. } => {
-                let (nth, since) = asked[heard.member - first];
-                if inside {
-                    record(&mut latency, heard.now - since);
-                    longest = longest.max(heard.now.saturating_sub(last));
-                    last = heard.now;
-                    made += u64::from(code == 0);
+        let in_window = (window_start..window_end).contains(&received.time);
+        match received.event {
+            Event::Done { tag: TAG_CREATE, code, .. } => {
+                let (index, sent_at) = pending[received.client - first_client];
+                if in_window {
+                    record(&mut latency, received.time - sent_at);
+                    max_gap = max_gap.max(received.time.saturating_sub(last_done));
+                    last_done = received.time;
+                    created += u64::from(code == 0);
                     errors += u64::from(code != 0);
                 }
-                asked[heard.member - first] = (nth + 1, clock.now());
-                crowd.ask(heard.member, Ask::Drop(&key(heard.member, nth)), DROP);
-                crowd.ask(
-                    heard.member,
-                    Ask::Make { key: &key(heard.member, nth + 1), ephemeral: false },
-                    MAKE,
+                pending[received.client - first_client] = (index + 1, clock.now());
+                pool.send(received.client, Request::Delete(&key(received.client, index)), TAG_DELETE);
+                pool.send(
+                    received.client,
+                    Request::Create { key: &key(received.client, index + 1), ephemeral: false },
+                    TAG_CREATE,
                 );
             }
-            Event::Done { tag: DROP, code, .. } => errors += u64::from(inside && code != 0),
-            Event::Lost => return Err(()),
+            Event::Done { tag: TAG_DELETE, code, .. } => errors += u64::from(in_window && code != 0),
+            Event::Disconnected => return Err(()),
             _ => {}
         }
         Ok(false)
     });
-    let mut figures = Map::new();
+    let mut metrics = Map::new();
     if let Some(meter) = &meter {
-        meter.stop(plan, clock, made, &mut figures);
+        meter.stop(plan, clock, created, &mut metrics);
     }
-    figures.insert("ops_per_s".into(), round(made as f64 / plan.secs as f64));
-    figures.insert("max_gap_ms".into(), super::millis(longest));
-    figures.insert("errors".into(), errors.into());
-    let partial = match ended {
-        Err(Some(why)) => vec![format!("a worker lost its server: {why}")],
+    metrics.insert("ops_per_s".into(), round(created as f64 / plan.secs as f64));
+    metrics.insert("max_gap_ms".into(), super::millis(max_gap));
+    metrics.insert("errors".into(), errors.into());
+    let problems = match result {
+        Err(Some(error)) => vec![format!("a worker lost its server: {error}")],
         _ => Vec::new(),
     };
-    Ok(JobResult { figures, latency, partial })
+    Ok(JobResult { metrics, latency, problems })
 }

@@ -1,157 +1,164 @@
-//! Service discovery: ten instances of each service, whose ephemeral keys are kept by heartbeats, and one subscriber for
-//! each service. Instances leave and return: measures how long a subscriber's list is stale, and what the heartbeats
-//! cost.
+//! Service discovery. Each service has one subscriber and ten instances, whose heartbeats keep their ephemeral keys alive. While
+//! instances leave and rejoin, the job measures how long a subscriber's list is stale and what the heartbeats cost.
 
 use serde_json::{Map, Value};
 
-use super::{JobResult, Meter, Party};
-use crate::clock::{SECOND, run_number};
-use crate::load::crowd::{Ask, Event, Talk};
+use super::{JobContext, JobResult, UsageMeter};
+use crate::clock::{SECOND, unique_run_id};
+use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
-use crate::words::Protocol;
+use crate::types::Protocol;
 
-const INSTANCES: usize = 10;
+const INSTANCES_PER_SERVICE: usize = 10;
 const TTL_MS: u32 = 10_000;
-const BEAT_EVERY: u64 = 3 * SECOND;
-/// A change of one per cent of the instances a minute would give too few samples in a short window.
+const HEARTBEAT_INTERVAL: u64 = 3 * SECOND;
+/// The rate at which instances leave or rejoin. A churn of 1% per minute would give too few samples in a short run.
 const CHANGES_PER_S: u64 = 10;
-const SETTLE: u64 = SECOND / 3;
+const SETTLE_TIME: u64 = SECOND / 3;
 
-const JOIN: u32 = 1;
-const WATCH: u32 = 2;
-const BEAT: u32 = 3;
-const LEAVE: u32 = 4;
+const TAG_JOIN: u32 = 1;
+const TAG_WATCH: u32 = 2;
+const TAG_HEARTBEAT: u32 = 3;
+const TAG_LEAVE: u32 = 4;
 
-fn join(key: &str) -> Ask<'_> {
-    Ask::Make { key, ephemeral: true }
+fn join_request(key: &str) -> Request<'_> {
+    Request::Create { key, ephemeral: true }
 }
 
-fn watch(key: &str) -> Ask<'_> {
-    Ask::WatchBelow { key, once: false }
+fn watch_request(key: &str) -> Request<'_> {
+    Request::WatchPrefix { key, once: false }
 }
 
-pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let services = plan.conns.div_ceil(INSTANCES);
-    let mut party = Party::<T>::new(plan, TTL_MS)?;
-    let clock = party.clock;
-    let first = party.invite(plan.conns)?;
-    let root = party.make_root(first)?;
-    let run = run_number();
-    let service = |nth: usize| format!("{root}/service-{run}-{nth:05}");
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let services = plan.conns.div_ceil(INSTANCES_PER_SERVICE);
+    let mut ctx = JobContext::<T>::new(plan, TTL_MS)?;
+    let clock = ctx.clock;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let root = ctx.create_root(first_client)?;
+    let run_id = unique_run_id();
+    let service = |index: usize| format!("{root}/service-{run_id}-{index:05}");
     if plan.target == Protocol::Zk {
-        for nth in 0..services {
-            party.demand(first, Ask::Make { key: &service(nth), ephemeral: false }, "make a service")?;
+        for index in 0..services {
+            ctx.call(
+                first_client,
+                Request::Create { key: &service(index), ephemeral: false },
+                "make a service",
+            )?;
         }
     }
-    party.open_all(first, plan.conns)?;
-    let instance = |nth: usize| format!("{}/instance-{nth:06}", service(nth % services));
-    let members = first..first + plan.conns;
-    let mut spread = histogram();
-    let made = party.work_off(
-        members,
+    ctx.open_sessions(first_client, plan.conns)?;
+    let instance = |index: usize| format!("{}/instance-{index:06}", service(index % services));
+    let clients = first_client..first_client + plan.conns;
+    let mut join_latency = histogram();
+    let result = ctx.run_batch(
+        clients,
         plan.conns,
         1,
-        |crowd, member, nth| crowd.ask(member, join(&instance(member - first)), nth as u32),
-        &mut spread,
+        |pool, client, index| pool.send(client, join_request(&instance(client - first_client)), index as u32),
+        &mut join_latency,
     )?;
-    if !made.failed.is_empty() {
-        let failed = made.failed.len();
-        return Err(Trouble::Prepare(format!("{failed} of {} instances could not join", plan.conns)));
+    if !result.failed.is_empty() {
+        let failed = result.failed.len();
+        return Err(RunError::Prepare(format!("{failed} of {} instances could not join", plan.conns)));
     }
-    let watchers = party.invite(services)?;
-    for nth in 0..services {
-        party.crowd.ask(watchers + nth, watch(&service(nth)), WATCH);
+    let first_watcher = ctx.connect_clients(services)?;
+    for index in 0..services {
+        ctx.pool.send(first_watcher + index, watch_request(&service(index)), TAG_WATCH);
     }
-    party.pause(SETTLE);
+    ctx.pause(SETTLE_TIME);
 
-    let began = clock.now();
-    let from = began + plan.warmup * SECOND;
-    let until = from + plan.secs * SECOND;
-    // For each service, the time of the change that its subscriber has not been notified of. For each instance, whether
-    // it is registered, and when its next heartbeat is due.
-    let mut untold: Vec<Option<u64>> = vec![None; services];
-    let mut there = vec![true; plan.conns];
-    let mut due: Vec<u64> =
-        (0..plan.conns as u64).map(|nth| began + BEAT_EVERY * nth / plan.conns as u64).collect();
-    let mut beaten = vec![0; plan.conns];
-    let (mut latency, mut beats) = (histogram(), histogram());
-    let (mut told, mut changes, mut skipped, mut errors, mut meter) = (0u64, 0u64, 0u64, 0u64, None);
-    let (mut next, mut next_beat) = (began, 0);
-    let mut partial = Vec::new();
-    'window: while clock.now() < until {
+    let start = clock.now();
+    let window_start = start + plan.warmup * SECOND;
+    let window_end = window_start + plan.secs * SECOND;
+    // For each service, the time of the oldest change that its subscriber has not yet been notified of.
+    let mut unnotified_since: Vec<Option<u64>> = vec![None; services];
+    let mut is_registered = vec![true; plan.conns];
+    let mut heartbeat_due: Vec<u64> =
+        (0..plan.conns as u64).map(|index| start + HEARTBEAT_INTERVAL * index / plan.conns as u64).collect();
+    let mut heartbeat_sent = vec![0; plan.conns];
+    let (mut latency, mut heartbeats) = (histogram(), histogram());
+    let (mut notifications, mut changes, mut merged, mut errors, mut meter) = (0u64, 0u64, 0u64, 0u64, None);
+    let (mut next_change, mut next_heartbeat) = (start, 0);
+    let mut problems = Vec::new();
+    'window: while clock.now() < window_end {
         let now = clock.now();
-        if meter.is_none() && now >= from {
-            meter = Some(Meter::start(plan, clock));
+        if meter.is_none() && now >= window_start {
+            meter = Some(UsageMeter::start(plan, clock));
         }
-        while due[next_beat] <= now {
-            beaten[next_beat] = now;
-            due[next_beat] += BEAT_EVERY;
-            party.crowd.ask(first + next_beat, Ask::KeepAlive, BEAT);
-            next_beat = (next_beat + 1) % plan.conns;
+        while heartbeat_due[next_heartbeat] <= now {
+            heartbeat_sent[next_heartbeat] = now;
+            heartbeat_due[next_heartbeat] += HEARTBEAT_INTERVAL;
+            ctx.pool.send(first_client + next_heartbeat, Request::KeepAlive, TAG_HEARTBEAT);
+            next_heartbeat = (next_heartbeat + 1) % plan.conns;
         }
-        while next <= now {
-            // The first instance of every service, then the second of every service, and so on.
-            let nth = changes as usize % plan.conns;
+        while next_change <= now {
+            // Change the first instance of every service, then the second of every service, and so on.
+            let index = changes as usize % plan.conns;
             changes += 1;
-            let of = &mut untold[nth % services];
-            skipped += u64::from(of.is_some());
-            of.get_or_insert(next);
-            next += SECOND / CHANGES_PER_S;
-            let key = instance(nth);
-            let (ask, tag) = if there[nth] { (Ask::Drop(&key), LEAVE) } else { (join(&key), JOIN) };
-            there[nth] = !there[nth];
-            party.crowd.ask(first + nth, ask, tag);
+            let pending = &mut unnotified_since[index % services];
+            merged += u64::from(pending.is_some());
+            pending.get_or_insert(next_change);
+            next_change += SECOND / CHANGES_PER_S;
+            let key = instance(index);
+            let (request, tag) = if is_registered[index] {
+                (Request::Delete(&key), TAG_LEAVE)
+            } else {
+                (join_request(&key), TAG_JOIN)
+            };
+            is_registered[index] = !is_registered[index];
+            ctx.pool.send(first_client + index, request, tag);
         }
-        let wake = next.min(due[next_beat]).min(until);
-        party.crowd.turn(wake, &mut party.heard).map_err(super::local)?;
-        for heard in std::mem::take(&mut party.heard) {
-            match heard.event {
-                Event::Fired if heard.member >= watchers => {
-                    let nth = heard.member - watchers;
-                    if let Some(since) = untold[nth].take()
-                        && since >= from
+        let wake_at = next_change.min(heartbeat_due[next_heartbeat]).min(window_end);
+        ctx.pool.turn(wake_at, &mut ctx.events).map_err(super::local_error)?;
+        for received in std::mem::take(&mut ctx.events) {
+            match received.event {
+                Event::WatchFired if received.client >= first_watcher => {
+                    let index = received.client - first_watcher;
+                    if let Some(sent_at) = unnotified_since[index].take()
+                        && sent_at >= window_start
                     {
-                        record(&mut latency, heard.now - since);
-                        told += 1;
+                        record(&mut latency, received.time - sent_at);
+                        notifications += 1;
                     }
                     if T::ONE_SHOT {
-                        party.crowd.ask(heard.member, watch(&service(nth)), WATCH);
+                        ctx.pool.send(received.client, watch_request(&service(index)), TAG_WATCH);
                     }
                 }
-                Event::Done { tag: BEAT, code, .. } => {
-                    let since = beaten[heard.member - first];
-                    if since >= from {
-                        record(&mut beats, heard.now - since);
+                Event::Done { tag: TAG_HEARTBEAT, code, .. } => {
+                    let sent_at = heartbeat_sent[received.client - first_client];
+                    if sent_at >= window_start {
+                        record(&mut heartbeats, received.time - sent_at);
                     }
                     errors += u64::from(code != 0);
                 }
                 Event::Done { code, .. } => errors += u64::from(code != 0),
-                Event::Lost => {
-                    partial.push(format!("a client lost its server: {}", party.crowd.trouble()));
+                Event::Disconnected => {
+                    problems.push(format!("a client lost its server: {}", ctx.pool.take_error()));
                     break 'window;
                 }
                 _ => {}
             }
         }
     }
-    let mut figures = Map::new();
+    let mut metrics = Map::new();
     if let Some(meter) = &meter {
-        meter.stop(plan, clock, told + beats.len(), &mut figures);
+        meter.stop(plan, clock, notifications + heartbeats.len(), &mut metrics);
     }
-    let late = untold.iter().flatten().filter(|since| **since + SECOND < until).count();
-    if late > 0 && partial.is_empty() {
-        partial.push(format!("{late} subscribers were not notified within a second"));
+    let late_count =
+        unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window_end).count();
+    if late_count > 0 && problems.is_empty() {
+        problems.push(format!("{late_count} subscribers were not notified within a second"));
     }
-    let mut object = histogram_json(&beats);
-    object.insert("ops_per_s".into(), round(beats.len() as f64 / plan.secs as f64));
-    figures.insert("heartbeat".into(), Value::Object(object));
-    figures.insert("ops_per_s".into(), round(told as f64 / plan.secs as f64));
-    figures.insert("changes_per_s".into(), CHANGES_PER_S.into());
-    figures.insert("services".into(), services.into());
-    figures.insert("merged".into(), skipped.into());
-    figures.insert("errors".into(), errors.into());
-    Ok(JobResult { figures, latency, partial })
+    let mut object = histogram_json(&heartbeats);
+    object.insert("ops_per_s".into(), round(heartbeats.len() as f64 / plan.secs as f64));
+    metrics.insert("heartbeat".into(), Value::Object(object));
+    metrics.insert("ops_per_s".into(), round(notifications as f64 / plan.secs as f64));
+    metrics.insert("changes_per_s".into(), CHANGES_PER_S.into());
+    metrics.insert("services".into(), services.into());
+    metrics.insert("merged".into(), merged.into());
+    metrics.insert("errors".into(), errors.into());
+    Ok(JobResult { metrics, latency, problems })
 }

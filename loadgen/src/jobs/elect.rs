@@ -1,75 +1,86 @@
-//! Leader election among clients. The holder of the post resigns, or dies so that its session must expire. Measures the time
-//! until all candidates know the new holder.
+//! Leader election among clients, using a lock. The holder either resigns, or crashes so that its session must expire. The job
+//! measures the time until all candidates know that there is a new holder.
 
 use std::collections::HashSet;
 
 use serde_json::Map;
 
-use super::{JobResult, Meter, Party, median, millis};
-use crate::clock::{MILLI, SECOND, run_number};
-use crate::load::crowd::{Ask, Crowd, Event, HELD, Heard, Talk, UNWATCHED};
+use super::{JobContext, JobResult, UsageMeter, median, millis};
+use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::load::pool::{
+    ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING,
+};
 use crate::load::record::{histogram, record};
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
-use crate::words::Protocol;
+use crate::types::Protocol;
 
 const SESSION_MS: u32 = 5_000;
-const PATIENCE: u64 = 30 * SECOND;
-const TRY: u32 = 1;
-const LOOK: u32 = 2;
-const LEAVE: u32 = 3;
+const TIMEOUT: u64 = 30 * SECOND;
+const TAG_ACQUIRE: u32 = 1;
+const TAG_WATCH: u32 = 2;
+const TAG_RESIGN: u32 = 3;
 
-/// The post, as the candidates know it.
-struct Post {
+/// The state of the election lock, as the candidates have observed it.
+struct Election {
     key: String,
     holder: Option<usize>,
-    /// When the last candidate learned that the post is held.
-    known: u64,
-    told: HashSet<usize>,
+    /// The time at which the last candidate learned that the lock is held.
+    known_at: u64,
+    informed: HashSet<usize>,
     watching: HashSet<usize>,
 }
 
-impl Post {
-    /// A watch reports only that something changed; the next attempt to acquire the post shows whether it is held.
-    fn on<T: Talk>(&mut self, crowd: &mut Crowd<T>, heard: Heard) -> Result<(), ()> {
-        let Heard { member, event, now } = heard;
+impl Election {
+    /// Handles an event of a candidate. A watch reports only that the key changed, so the candidate then tries to acquire the
+    /// lock again.
+    fn on_event<T: ClientProtocol>(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        received: ClientEvent,
+    ) -> Result<(), ()> {
+        let ClientEvent { client, event, time } = received;
         match event {
-            Event::Fired | Event::Done { tag: LOOK, code: UNWATCHED, .. } => {
-                self.watching.remove(&member);
-                crowd.ask(member, Ask::Acquire(&self.key), TRY);
+            Event::WatchFired | Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } => {
+                self.watching.remove(&client);
+                pool.send(client, Request::Acquire(&self.key), TAG_ACQUIRE);
             }
-            Event::Done { tag: TRY, code: code @ (0 | HELD), .. } => {
+            Event::Done { tag: TAG_ACQUIRE, code: code @ (0 | LOCK_HELD), .. } => {
                 if code == 0 {
-                    self.holder = Some(member);
+                    self.holder = Some(client);
                 } else {
-                    crowd.ask(member, Ask::WatchOnce(&self.key), LOOK);
+                    pool.send(client, Request::WatchOnce(&self.key), TAG_WATCH);
                 }
-                if self.told.insert(member) {
-                    self.known = now;
+                if self.informed.insert(client) {
+                    self.known_at = time;
                 }
             }
-            Event::Done { tag: LOOK, .. } => drop(self.watching.insert(member)),
-            Event::Done { tag: TRY, .. } | Event::Lost => return Err(()),
+            Event::Done { tag: TAG_WATCH, .. } => drop(self.watching.insert(client)),
+            Event::Done { tag: TAG_ACQUIRE, .. } | Event::Disconnected => return Err(()),
             _ => {}
         }
         Ok(())
     }
 
-    /// Waits until one candidate holds the post and all others watch it. Returns the holder, and the time at which the last
-    /// candidate learned of it.
-    fn settle<T: Talk>(&mut self, party: &mut Party<'_, T>, all: &[usize]) -> Result<(usize, u64), Trouble> {
-        let wait = party.hear_until(party.clock.now() + PATIENCE, |crowd, heard| {
-            self.on(crowd, heard)?;
-            let waits = |member: &usize| self.holder == Some(*member) || self.watching.contains(member);
-            let all_know = all.iter().all(|member| self.told.contains(member) && waits(member));
-            Ok(self.holder.is_some() && all_know)
+    /// Waits until one candidate holds the lock and all others watch it. Returns the holder and `known_at`.
+    fn wait_for_leader<T: ClientProtocol>(
+        &mut self,
+        ctx: &mut JobContext<'_, T>,
+        candidates: &[usize],
+    ) -> Result<(usize, u64), RunError> {
+        let result = ctx.run_until(ctx.clock.now() + TIMEOUT, |pool, received| {
+            self.on_event(pool, received)?;
+            let is_settled = |client: &usize| self.holder == Some(*client) || self.watching.contains(client);
+            let all_informed =
+                candidates.iter().all(|client| self.informed.contains(client) && is_settled(client));
+            Ok(self.holder.is_some() && all_informed)
         });
-        match (wait, self.holder) {
-            (Ok(()), Some(holder)) => Ok((holder, self.known)),
-            (Err(Some(why)), _) => Err(Trouble::Prepare(format!("a candidate lost its server: {why}"))),
+        match (result, self.holder) {
+            (Ok(()), Some(holder)) => Ok((holder, self.known_at)),
+            (Err(Some(error)), _) => Err(RunError::Prepare(format!("a candidate lost its server: {error}"))),
             _ => {
-                let secs = PATIENCE / SECOND;
-                Err(Trouble::Prepare(format!(
+                let secs = TIMEOUT / SECOND;
+                Err(RunError::Prepare(format!(
                     "no leader was elected and known to all candidates within {secs} s"
                 )))
             }
@@ -77,58 +88,59 @@ impl Post {
     }
 }
 
-pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let clock = party.clock;
-    let first = party.invite(plan.conns)?;
-    let key = format!("{}/elect-{}", party.make_root(first)?, run_number());
-    party.open_all(first, plan.conns)?;
-    let all: Vec<usize> = (first..first + plan.conns).collect();
-    let mut post = Post { key, holder: None, known: 0, told: HashSet::new(), watching: HashSet::new() };
-    all.iter().for_each(|&member| party.crowd.ask(member, Ask::Acquire(&post.key), TRY));
-    let mut holder = post.settle(&mut party, &all)?.0;
-    let meter = Meter::start(plan, clock);
-    let (mut resigned, mut died, mut after_due, mut latency) =
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let clock = ctx.clock;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let key = format!("{}/elect-{}", ctx.create_root(first_client)?, unique_run_id());
+    ctx.open_sessions(first_client, plan.conns)?;
+    let candidates: Vec<usize> = (first_client..first_client + plan.conns).collect();
+    let mut election =
+        Election { key, holder: None, known_at: 0, informed: HashSet::new(), watching: HashSet::new() };
+    candidates.iter().for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
+    let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
+    let meter = UsageMeter::start(plan, clock);
+    let (mut resign_times, mut crash_times, mut expiry_delays, mut latency) =
         (Vec::new(), Vec::new(), Vec::new(), histogram());
-    let until = clock.now() + plan.secs * SECOND;
-    // A Consul session cannot be renewed on a connection with a pending watch, so its holders only resign.
-    let may_die = plan.target != Protocol::Consul;
-    while clock.now() < until || resigned.is_empty() || (may_die && died.is_empty()) {
-        let dies = may_die && resigned.len() > died.len();
-        let since = clock.now();
-        let due = party.crowd.last_send(holder) + u64::from(SESSION_MS) * MILLI;
-        let others: Vec<usize> = all.iter().copied().filter(|member| *member != holder).collect();
-        post.holder = None;
-        post.told.clear();
-        if dies {
-            party.crowd.cut(holder);
+    let deadline = clock.now() + plan.secs * SECOND;
+    // A Consul session cannot be renewed on a connection with a pending watch, so crashes are not tested with Consul.
+    let can_crash = plan.target != Protocol::Consul;
+    while clock.now() < deadline || resign_times.is_empty() || (can_crash && crash_times.is_empty()) {
+        let should_crash = can_crash && resign_times.len() > crash_times.len();
+        let start = clock.now();
+        let expires_at = ctx.pool.last_send(holder) + u64::from(SESSION_MS) * MILLI;
+        let others: Vec<usize> = candidates.iter().copied().filter(|client| *client != holder).collect();
+        election.holder = None;
+        election.informed.clear();
+        if should_crash {
+            ctx.pool.disconnect(holder);
         } else {
-            party.crowd.ask(holder, Ask::Drop(&post.key), LEAVE);
+            ctx.pool.send(holder, Request::Delete(&election.key), TAG_RESIGN);
         }
-        let (next, known) = post.settle(&mut party, &others)?;
-        if dies {
-            died.push(known - since);
-            after_due.push(known.saturating_sub(due));
-            party.crowd.renew(holder);
-            party.greet(holder)?;
-            party.open_all(holder, 1)?;
+        let (next_holder, known_at) = election.wait_for_leader(&mut ctx, &others)?;
+        if should_crash {
+            crash_times.push(known_at - start);
+            expiry_delays.push(known_at.saturating_sub(expires_at));
+            ctx.pool.reset_session(holder);
+            ctx.wait_until_ready(holder)?;
+            ctx.open_sessions(holder, 1)?;
         } else {
-            record(&mut latency, known - since);
-            resigned.push(known - since);
+            record(&mut latency, known_at - start);
+            resign_times.push(known_at - start);
         }
-        // The former holder joins the others again.
-        party.crowd.ask(holder, Ask::Acquire(&post.key), TRY);
-        post.settle(&mut party, &all)?;
-        holder = next;
+        // The former holder becomes a candidate again.
+        ctx.pool.send(holder, Request::Acquire(&election.key), TAG_ACQUIRE);
+        election.wait_for_leader(&mut ctx, &candidates)?;
+        holder = next_holder;
     }
-    let mut figures = Map::new();
-    meter.stop(plan, clock, (resigned.len() + died.len()) as u64, &mut figures);
-    figures.insert("elections".into(), (resigned.len() + died.len()).into());
-    figures.insert("resigned_ms".into(), millis(median(&mut resigned)));
-    if !died.is_empty() {
-        figures.insert("died_ms".into(), millis(median(&mut died)));
-        figures.insert("after_due_ms".into(), millis(median(&mut after_due)));
-        figures.insert("session_ms".into(), SESSION_MS.into());
+    let mut metrics = Map::new();
+    meter.stop(plan, clock, (resign_times.len() + crash_times.len()) as u64, &mut metrics);
+    metrics.insert("elections".into(), (resign_times.len() + crash_times.len()).into());
+    metrics.insert("resigned_ms".into(), millis(median(&mut resign_times)));
+    if !crash_times.is_empty() {
+        metrics.insert("died_ms".into(), millis(median(&mut crash_times)));
+        metrics.insert("after_due_ms".into(), millis(median(&mut expiry_delays)));
+        metrics.insert("session_ms".into(), SESSION_MS.into());
     }
-    Ok(JobResult { figures, latency, partial: Vec::new() })
+    Ok(JobResult { metrics, latency, problems: Vec::new() })
 }

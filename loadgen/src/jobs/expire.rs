@@ -1,119 +1,123 @@
-//! Half of all sessions are cut without being closed: measures when their ephemerals are gone, and what other clients
-//! notice.
+//! Disconnects half of all clients without closing their sessions. Measures when their ephemeral keys are deleted, and the impact
+//! on other clients.
 
 use serde_json::Map;
 
-use super::beside::Beside;
-use super::{JobResult, Meter, Party, millis};
+use super::background::BackgroundWriter;
+use super::{JobContext, JobResult, UsageMeter, millis};
 use crate::clock::{MILLI, SECOND};
-use crate::load::crowd::{Ask, Event, Talk};
-use crate::load::run::Trouble;
+use crate::load::pool::{ClientProtocol, Event, Request};
+use crate::load::run::RunError;
 use crate::plan::Plan;
 
-const EPHEMERALS: usize = 10;
+const EPHEMERALS_PER_SESSION: usize = 10;
 const SESSION_MS: u32 = 10_000;
-const COUNT_EVERY: u64 = 10 * MILLI;
-const MAKE_PATIENCE: u64 = 120 * SECOND;
-const MAKE: u32 = 1;
-const COUNT: u32 = 2;
+const COUNT_INTERVAL: u64 = 10 * MILLI;
+const CREATE_TIMEOUT: u64 = 120 * SECOND;
+const TAG_CREATE: u32 = 1;
+const TAG_COUNT: u32 = 2;
 
-pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let clock = party.clock;
-    let host = party.invite(2)?;
-    let counter = host + 1;
-    let root = format!("{}/expire", party.make_root(host)?);
-    party.demand(host, Ask::Make { key: &root, ephemeral: false }, "make the directory")?;
-    let first = party.invite(plan.conns)?;
-    make_ephemerals(&mut party, first, &root)?;
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let clock = ctx.clock;
+    let writer = ctx.connect_clients(2)?;
+    let counting_client = writer + 1;
+    let root = format!("{}/expire", ctx.create_root(writer)?);
+    ctx.call(writer, Request::Create { key: &root, ephemeral: false }, "make the directory")?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    create_ephemerals(&mut ctx, first_client, &root)?;
 
-    let cut: Vec<usize> = (first..first + plan.conns).filter(|member| (member - first) % 2 == 0).collect();
-    let kept = ((plan.conns - cut.len()) * EPHEMERALS) as i64;
-    let allowed = u64::from(SESSION_MS) * MILLI;
-    let (first_due, last_due) = cut.iter().fold((u64::MAX, 0), |(low, high), &member| {
-        let due = party.crowd.last_send(member) + allowed;
-        (low.min(due), high.max(due))
+    let disconnected: Vec<usize> =
+        (first_client..first_client + plan.conns).filter(|client| (client - first_client) % 2 == 0).collect();
+    let surviving_keys = ((plan.conns - disconnected.len()) * EPHEMERALS_PER_SESSION) as i64;
+    let session_timeout = u64::from(SESSION_MS) * MILLI;
+    let (first_expiry, last_expiry) = disconnected.iter().fold((u64::MAX, 0), |(low, high), &client| {
+        let expiry = ctx.pool.last_send(client) + session_timeout;
+        (low.min(expiry), high.max(expiry))
     });
-    cut.iter().for_each(|&member| party.crowd.cut(member));
-    let meter = Meter::start(plan, clock);
-    let began = clock.now();
-    let until = last_due + 60 * SECOND;
-    let mut beside = Beside::new(host, &root, began);
-    let (mut next_count, mut counting) = (began, false);
-    let (mut first_gone, mut all_gone, mut left) = (0, 0, i64::MAX);
-    let total = (plan.conns * EPHEMERALS) as i64;
-    while all_gone == 0 && clock.now() < until {
+    disconnected.iter().for_each(|&client| ctx.pool.disconnect(client));
+    let meter = UsageMeter::start(plan, clock);
+    let start = clock.now();
+    let deadline = last_expiry + 60 * SECOND;
+    let mut background = BackgroundWriter::new(writer, &root, start);
+    let (mut next_count, mut counting) = (start, false);
+    let (mut first_deleted_at, mut all_deleted_at, mut remaining) = (0, 0, i64::MAX);
+    let total = (plan.conns * EPHEMERALS_PER_SESSION) as i64;
+    while all_deleted_at == 0 && clock.now() < deadline {
         let now = clock.now();
-        let next_write = beside.send(&mut party.crowd, now);
+        let next_write = background.send_due(&mut ctx.pool, now);
         if !counting && next_count <= now {
-            party.crowd.ask(counter, Ask::Count(&root), COUNT);
-            (counting, next_count) = (true, now + COUNT_EVERY);
+            ctx.pool.send(counting_client, Request::Count(&root), TAG_COUNT);
+            (counting, next_count) = (true, now + COUNT_INTERVAL);
         }
-        party
-            .crowd
-            .turn(next_write.min(next_count.max(now + MILLI)), &mut party.heard)
-            .map_err(super::local)?;
-        for heard in std::mem::take(&mut party.heard) {
-            match heard.event {
-                Event::Done { tag: COUNT, value, .. } => {
-                    (counting, left) = (false, value);
-                    if left < total && first_gone == 0 {
-                        first_gone = heard.now;
+        ctx.pool
+            .turn(next_write.min(next_count.max(now + MILLI)), &mut ctx.events)
+            .map_err(super::local_error)?;
+        for received in std::mem::take(&mut ctx.events) {
+            match received.event {
+                Event::Done { tag: TAG_COUNT, value, .. } => {
+                    (counting, remaining) = (false, value);
+                    if remaining < total && first_deleted_at == 0 {
+                        first_deleted_at = received.time;
                     }
-                    if left <= kept {
-                        all_gone = heard.now;
+                    if remaining <= surviving_keys {
+                        all_deleted_at = received.time;
                     }
                 }
-                Event::Lost => return Err(Trouble::Prepare(party.crowd.trouble())),
-                _ => drop(beside.hear(&heard)),
+                Event::Disconnected => return Err(RunError::Prepare(ctx.pool.take_error())),
+                _ => drop(background.on_event(&received)),
             }
         }
     }
-    beside.settle(&mut party);
-    let mut figures = Map::new();
-    meter.stop(plan, clock, (cut.len() * EPHEMERALS) as u64, &mut figures);
-    let mut partial = Vec::new();
-    if all_gone == 0 {
-        partial.push(format!("{} ephemerals of cut sessions were left", left - kept));
+    background.drain(&mut ctx);
+    let mut metrics = Map::new();
+    meter.stop(plan, clock, (disconnected.len() * EPHEMERALS_PER_SESSION) as u64, &mut metrics);
+    let mut problems = Vec::new();
+    if all_deleted_at == 0 {
+        problems.push(format!("{} ephemerals of cut sessions were left", remaining - surviving_keys));
     } else {
-        figures.insert("gone_after_due_ms".into(), millis(all_gone.saturating_sub(last_due)));
-        figures.insert("all_gone_ms".into(), millis(all_gone - began));
+        metrics.insert("gone_after_due_ms".into(), millis(all_deleted_at.saturating_sub(last_expiry)));
+        metrics.insert("all_gone_ms".into(), millis(all_deleted_at - start));
     }
-    if first_gone > 0 {
-        let early = first_due.saturating_sub(first_gone);
-        figures.insert("first_early_ms".into(), millis(early));
+    if first_deleted_at > 0 {
+        let early_ns = first_expiry.saturating_sub(first_deleted_at);
+        metrics.insert("first_early_ms".into(), millis(early_ns));
     }
-    figures.insert("stall_ms".into(), millis(beside.latency.max()));
-    figures.insert("errors".into(), beside.errors.into());
-    Ok(JobResult { figures, latency: beside.latency, partial })
+    metrics.insert("stall_ms".into(), millis(background.latency.max()));
+    metrics.insert("errors".into(), background.errors.into());
+    Ok(JobResult { metrics, latency: background.latency, problems })
 }
 
-fn make_ephemerals<T: Talk>(party: &mut Party<'_, T>, first: usize, root: &str) -> Result<(), Trouble> {
-    let count = party.plan.conns;
-    // Each member creates one at a time, so that no server reaches its limit of outstanding requests.
-    let mut made = vec![0; count];
-    let make = |crowd: &mut crate::load::crowd::Crowd<T>, member: usize, nth: usize| {
-        let key = format!("{root}/e-{}-{nth}", member - first);
-        crowd.ask(member, Ask::Make { key: &key, ephemeral: true }, MAKE);
+fn create_ephemerals<T: ClientProtocol>(
+    ctx: &mut JobContext<'_, T>,
+    first_client: usize,
+    root: &str,
+) -> Result<(), RunError> {
+    let count = ctx.plan.conns;
+    // Each client creates one key at a time, so that no server reaches its limit of outstanding requests.
+    let mut created = vec![0; count];
+    let create = |pool: &mut crate::load::pool::ClientPool<T>, client: usize, index: usize| {
+        let key = format!("{root}/e-{}-{index}", client - first_client);
+        pool.send(client, Request::Create { key: &key, ephemeral: true }, TAG_CREATE);
     };
-    (first..first + count).for_each(|member| make(&mut party.crowd, member, 0));
-    let mut missing = count * EPHEMERALS;
-    let until = party.clock.now() + MAKE_PATIENCE;
-    let ended = party.hear_until(until, |crowd, heard| match heard.event {
-        Event::Done { tag: MAKE, code: 0, .. } => {
-            let nth = &mut made[heard.member - first];
-            *nth += 1;
-            if *nth < EPHEMERALS {
-                make(crowd, heard.member, *nth);
+    (first_client..first_client + count).for_each(|client| create(&mut ctx.pool, client, 0));
+    let mut pending = count * EPHEMERALS_PER_SESSION;
+    let deadline = ctx.clock.now() + CREATE_TIMEOUT;
+    let result = ctx.run_until(deadline, |pool, received| match received.event {
+        Event::Done { tag: TAG_CREATE, code: 0, .. } => {
+            let index = &mut created[received.client - first_client];
+            *index += 1;
+            if *index < EPHEMERALS_PER_SESSION {
+                create(pool, received.client, *index);
             }
-            missing -= 1;
-            Ok(missing == 0)
+            pending -= 1;
+            Ok(pending == 0)
         }
-        Event::Done { tag: MAKE, .. } | Event::Lost => Err(()),
+        Event::Done { tag: TAG_CREATE, .. } | Event::Disconnected => Err(()),
         _ => Ok(false),
     });
-    ended.map_err(|why| {
-        let why = why.unwrap_or("no answer in time".into());
-        Trouble::Prepare(format!("{missing} ephemerals could not be made: {why}"))
+    result.map_err(|error| {
+        let error = error.unwrap_or("no answer in time".into());
+        RunError::Prepare(format!("{pending} ephemerals could not be made: {error}"))
     })
 }

@@ -1,90 +1,108 @@
-//! Instances of services in Consul's catalog, and clients that wait until the health of a service changes.
+//! Jobs that register service instances in Consul's catalog and watch the health of a service.
 
 use serde_json::Map;
 
-use super::fanout::{memory_mb, tell};
-use super::{JobResult, Meter, Party, SESSION_MS};
-use crate::clock::{SECOND, run_number};
-use crate::load::crowd::consul::Own;
-use crate::load::crowd::{Ask, Crowd, Talk};
+use super::fanout::{measure_fanout, memory_mb};
+use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
+use crate::clock::{SECOND, unique_run_id};
+use crate::load::pool::consul::ConsulRequest;
+use crate::load::pool::{ClientPool, ClientProtocol, Request};
 use crate::load::record::histogram;
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 
-/// Instances of the service that clients wait for.
+/// The number of instances of the watched service.
 const INSTANCES: usize = 10;
-/// Longer than any run, so that an instance fails only when it reports a failure.
+/// The check TTL. It is longer than any run, so an instance fails only when it reports a failure.
 const TTL_S: u64 = 3600;
 /// Connections that fill the catalog, and the requests in flight on each.
-const FILLERS: usize = 50;
-const FLIGHT: usize = 4;
-/// Instances on each node, as in Consul's own benchmark: 172,000 on 10,000.
-const EACH: usize = 17;
+const PRELOAD_CLIENTS: usize = 50;
+const IN_FLIGHT: usize = 4;
+/// Matches Consul's own benchmark, which ran 172,000 instances on 10,000 nodes.
+const INSTANCES_PER_NODE: usize = 17;
 
-/// One of ten instances fails and recovers, alternately.
-pub fn fails<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let agent = party.invite(1)?;
-    let service = format!("loadgen-{}", run_number());
-    let ids: Vec<String> = (0..INSTANCES).map(|nth| format!("{service}-{nth}")).collect();
+/// Measures the fan-out latency while one of ten instances alternately fails and recovers.
+pub fn run_check_failures<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let agent = ctx.connect_clients(1)?;
+    let service = format!("loadgen-{}", unique_run_id());
+    let ids: Vec<String> = (0..INSTANCES).map(|index| format!("{service}-{index}")).collect();
     for id in &ids {
-        let register = Own::Register { service: &service, id, ttl_s: TTL_S };
-        party.demand(agent, Ask::Consul(register), "register an instance")?;
+        let register = ConsulRequest::Register { service: &service, id, ttl_s: TTL_S };
+        ctx.call(agent, Request::Consul(register), "register an instance")?;
     }
-    let report = |round| Ask::Consul(Own::Report { id: &ids[0], well: round % 2 == 1 });
-    let ended = tell(&mut party, agent, Ask::Consul(Own::Health(&service)), report)?;
+    let report =
+        |round| Request::Consul(ConsulRequest::UpdateCheck { id: &ids[0], is_healthy: round % 2 == 1 });
+    let result =
+        measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), report)?;
     for id in &ids {
-        let _ = party.demand(agent, Ask::Consul(Own::Deregister(id)), "deregister an instance");
+        let _ = ctx.call(agent, Request::Consul(ConsulRequest::Deregister(id)), "deregister an instance");
     }
-    Ok(ended)
+    Ok(result)
 }
 
-/// One of ten instances leaves a full catalog and comes back, alternately.
-pub fn leaves<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let agent = party.invite(FILLERS)?;
-    let others = plan.clients() * EACH;
-    let fill = |crowd: &mut Crowd<T>, member, nth: usize, tag| {
-        let (node, id) = (format!("loadgen-vm-{}", nth / EACH), format!("loadgen-{nth}"));
-        let service = format!("loadgen-{}", nth % (others / INSTANCES).max(1));
-        let join = Own::Join { node: &node, service: &service, id: &id, checks: 1 };
-        crowd.ask(member, Ask::Consul(join), tag);
+/// Measures the fan-out latency while one of ten instances alternately leaves and rejoins a large catalog.
+pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let agent = ctx.connect_clients(PRELOAD_CLIENTS)?;
+    let other_instances = plan.clients() * INSTANCES_PER_NODE;
+    let fill = |pool: &mut ClientPool<T>, client, index: usize, tag| {
+        let (node, id) = (format!("loadgen-vm-{}", index / INSTANCES_PER_NODE), format!("loadgen-{index}"));
+        let service = format!("loadgen-{}", index % (other_instances / INSTANCES).max(1));
+        let join = ConsulRequest::CatalogRegister { node: &node, service: &service, id: &id, checks: 1 };
+        pool.send(client, Request::Consul(join), tag);
     };
-    party.insist(agent..agent + FILLERS, others, FLIGHT, fill, "instances could not be registered")?;
-    let service = format!("loadgen-{}", run_number());
-    let nodes: Vec<String> = (0..INSTANCES).map(|nth| format!("{service}-{nth}")).collect();
-    let join = |node| Ask::Consul(Own::Join { node, service: &service, id: node, checks: 1 });
+    ctx.run_batch_with_retries(
+        agent..agent + PRELOAD_CLIENTS,
+        other_instances,
+        IN_FLIGHT,
+        fill,
+        "instances could not be registered",
+    )?;
+    let service = format!("loadgen-{}", unique_run_id());
+    let nodes: Vec<String> = (0..INSTANCES).map(|index| format!("{service}-{index}")).collect();
+    let join = |node| {
+        Request::Consul(ConsulRequest::CatalogRegister { node, service: &service, id: node, checks: 1 })
+    };
     for node in &nodes {
-        party.demand(agent, join(node), "register an instance")?;
+        ctx.call(agent, join(node), "register an instance")?;
     }
-    let change = |round| if round % 2 == 1 { join(&nodes[0]) } else { Ask::Consul(Own::Leave(&nodes[0])) };
-    let mut ended = tell(&mut party, agent, Ask::Consul(Own::Health(&service)), change)?;
-    ended.figures.insert("instances".into(), (others + INSTANCES).into());
-    Ok(ended)
+    let change = |round| {
+        if round % 2 == 1 {
+            join(&nodes[0])
+        } else {
+            Request::Consul(ConsulRequest::CatalogDeregister(&nodes[0]))
+        }
+    };
+    let mut result =
+        measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), change)?;
+    result.metrics.insert("instances".into(), (other_instances + INSTANCES).into());
+    Ok(result)
 }
 
-/// Measures how long it takes to register services with three checks each, and what memory they take.
-pub fn services<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let first = party.invite(plan.conns)?;
-    let (meter, mut latency) = (Meter::start(plan, party.clock), histogram());
-    let join = |crowd: &mut Crowd<T>, member, nth: usize| {
-        let (node, name) = (format!("loadgen-host-{}", nth / 10), format!("loadgen-service-{nth}"));
-        let join = Own::Join { node: &node, service: &name, id: &name, checks: 3 };
-        crowd.ask(member, Ask::Consul(join), nth as u32);
+/// Measures the time and memory needed to register services with three checks each.
+pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let (meter, mut latency) = (UsageMeter::start(plan, ctx.clock), histogram());
+    let join = |pool: &mut ClientPool<T>, client, index: usize| {
+        let (node, name) = (format!("loadgen-host-{}", index / 10), format!("loadgen-service-{index}"));
+        let join = ConsulRequest::CatalogRegister { node: &node, service: &name, id: &name, checks: 3 };
+        pool.send(client, Request::Consul(join), index as u32);
     };
-    let began = party.clock.now();
-    let done = party.work_off(first..first + plan.conns, plan.clients(), 1, join, &mut latency)?;
-    let (secs, failed) = ((party.clock.now() - began) as f64 / 1e9, done.failed.len());
-    let mut figures = Map::new();
-    meter.stop(plan, party.clock, (plan.clients() - failed) as u64, &mut figures);
-    figures.insert("ops_per_s".into(), round((plan.clients() - failed) as f64 / secs));
-    figures.insert("errors".into(), failed.into());
-    party.pause(SECOND);
+    let start = ctx.clock.now();
+    let result =
+        ctx.run_batch(first_client..first_client + plan.conns, plan.clients(), 1, join, &mut latency)?;
+    let (secs, failed) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed.len());
+    let mut metrics = Map::new();
+    meter.stop(plan, ctx.clock, (plan.clients() - failed) as u64, &mut metrics);
+    metrics.insert("ops_per_s".into(), round((plan.clients() - failed) as f64 / secs));
+    metrics.insert("errors".into(), failed.into());
+    ctx.pause(SECOND);
     if !plan.pids.is_empty() {
-        figures.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.pids.len() as f64));
+        metrics.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.pids.len() as f64));
     }
-    let partial = if failed > 0 { vec![format!("{failed} services were refused")] } else { Vec::new() };
-    Ok(JobResult { figures, latency, partial })
+    let problems = if failed > 0 { vec![format!("{failed} services were refused")] } else { Vec::new() };
+    Ok(JobResult { metrics, latency, problems })
 }

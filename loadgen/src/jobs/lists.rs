@@ -1,85 +1,92 @@
-//! The load of API servers that restart: all objects are listed once a second, alternately as a stream and in pages. One
-//! more reader has asked for all objects, and does not read them.
+//! Models restarting Kubernetes API servers. A client lists all objects once a second, alternating between streaming and
+//! pagination. A second client requests all objects but never reads the response.
 
 use serde_json::{Map, Value};
 
-use super::{JobResult, Meter, Party, SESSION_MS};
+use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::SECOND;
-use crate::load::crowd::etcd::own::Own;
-use crate::load::crowd::{Ask, Crowd, Event, Talk};
+use crate::load::pool::etcd::requests::EtcdRequest;
+use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::plan::workload::Scale;
 use crate::results::output::{histogram_json, round};
 
-/// At full scale; otherwise a hundredth, since all objects are written first.
+/// The number of objects at full scale. Other scales use a hundredth, because all objects must be written first.
 const OBJECTS: u64 = 100_000;
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Creates in flight on each connection. This many fit into its initial flow-control window.
-const FLIGHT: usize = 16;
-const STAND: u32 = 1;
+const IN_FLIGHT: usize = 16;
+const TAG_STALLED: u32 = 1;
 
-pub fn run<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let clock = party.clock;
-    let first = party.invite(plan.conns)?;
-    let below = format!("{}/registry/pods", party.make_root(first)?);
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let clock = ctx.clock;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let prefix = format!("{}/registry/pods", ctx.create_root(first_client)?);
     let objects = if plan.scale == Some(Scale::Full) { OBJECTS } else { OBJECTS / 100 };
-    let key = |nth: u64| format!("{below}/ns-{:02}/pod-{nth:08}", nth * 10 / objects);
+    let key = |index: u64| format!("{prefix}/ns-{:02}/pod-{index:08}", index * 10 / objects);
     if plan.preload {
-        let make = |crowd: &mut Crowd<T>, member, nth: usize, tag| {
-            crowd.ask(member, Ask::Make { key: &key(nth as u64), ephemeral: false }, tag);
+        let create = |pool: &mut ClientPool<T>, client, index: usize, tag| {
+            pool.send(client, Request::Create { key: &key(index as u64), ephemeral: false }, tag);
         };
-        let members = first..first + plan.conns;
-        party.insist(members, objects as usize, FLIGHT, make, "objects could not be made")?;
+        let clients = first_client..first_client + plan.conns;
+        ctx.run_batch_with_retries(
+            clients,
+            objects as usize,
+            IN_FLIGHT,
+            create,
+            "objects could not be made",
+        )?;
     }
-    let still = party.invite(1)?;
-    party.crowd.ask(still, Ask::Etcd(Own::Stream(&below)), STAND);
-    party.crowd.stand_still(still);
+    let stalled_client = ctx.connect_clients(1)?;
+    ctx.pool.send(stalled_client, Request::Etcd(EtcdRequest::ListStream(&prefix)), TAG_STALLED);
+    ctx.pool.stop_reading(stalled_client);
 
-    let from = clock.now();
-    let meter = Meter::start(plan, clock);
-    let mut lanes = [("stream", histogram()), ("pages", histogram())];
+    let start = clock.now();
+    let meter = UsageMeter::start(plan, clock);
+    let mut latencies = [("stream", histogram()), ("pages", histogram())];
     let (mut lists, mut errors) = (0u64, 0u64);
-    let mut cut = false;
-    for nth in 0..plan.secs {
-        let due = from + nth * SECOND;
-        let _ = party.hear_until(due.max(clock.now()), |_, heard| {
-            cut |= heard.member == still && heard.event == Event::Lost;
+    let mut was_disconnected = false;
+    for index in 0..plan.secs {
+        let due_time = start + index * SECOND;
+        let _ = ctx.run_until(due_time.max(clock.now()), |_, received| {
+            was_disconnected |= received.client == stalled_client && received.event == Event::Disconnected;
             Ok(false)
         });
-        let records = if nth % 2 == 0 {
-            party.look(first, Ask::Etcd(Own::Stream(&below)))? as u64
+        let records = if index % 2 == 0 {
+            ctx.query_number(first_client, Request::Etcd(EtcdRequest::ListStream(&prefix)))? as u64
         } else {
             let mut records = 0;
             loop {
-                let (from, is_first) = (key(records), records == 0);
-                let page = Own::Page { below: &below, from: &from, limit: PAGE, is_first };
-                let came = party.look(first, Ask::Etcd(page))? as u64;
-                records += came;
-                if came < u64::from(PAGE) || records >= objects {
+                let (start, is_first) = (key(records), records == 0);
+                let page =
+                    EtcdRequest::ListPage { prefix: &prefix, start: &start, limit: PAGE_SIZE, is_first };
+                let page_len = ctx.query_number(first_client, Request::Etcd(page))? as u64;
+                records += page_len;
+                if page_len < u64::from(PAGE_SIZE) || records >= objects {
                     break records;
                 }
             }
         };
-        record(&mut lanes[nth as usize % 2].1, clock.now() - due);
+        record(&mut latencies[index as usize % 2].1, clock.now() - due_time);
         lists += u64::from(records == objects);
         errors += u64::from(records != objects);
     }
-    let mut figures = Map::new();
-    meter.stop(plan, clock, lists, &mut figures);
+    let mut metrics = Map::new();
+    meter.stop(plan, clock, lists, &mut metrics);
     let mut latency = histogram();
-    for (name, lane) in &lanes {
-        latency.add(lane).expect("same bounds");
-        figures.insert((*name).into(), Value::Object(histogram_json(lane)));
+    for (name, mode_latency) in &latencies {
+        latency.add(mode_latency).expect("same bounds");
+        metrics.insert((*name).into(), Value::Object(histogram_json(mode_latency)));
     }
-    let secs = (clock.now() - from) as f64 / 1e9;
-    figures.insert("ops_per_s".into(), round(lists as f64 / secs));
-    figures.insert("records_per_s".into(), round((lists * objects) as f64 / secs));
-    figures.insert("objects".into(), objects.into());
-    figures.insert("still_reader_cut".into(), cut.into());
-    figures.insert("errors".into(), errors.into());
-    let partial = if errors > 0 { vec![format!("{errors} lists were incomplete")] } else { Vec::new() };
-    Ok(JobResult { figures, latency, partial })
+    let secs = (clock.now() - start) as f64 / 1e9;
+    metrics.insert("ops_per_s".into(), round(lists as f64 / secs));
+    metrics.insert("records_per_s".into(), round((lists * objects) as f64 / secs));
+    metrics.insert("objects".into(), objects.into());
+    metrics.insert("still_reader_cut".into(), was_disconnected.into());
+    metrics.insert("errors".into(), errors.into());
+    let problems = if errors > 0 { vec![format!("{errors} lists were incomplete")] } else { Vec::new() };
+    Ok(JobResult { metrics, latency, problems })
 }

@@ -1,285 +1,312 @@
-//! Contenders for one lock. In a chain each watches the key of the one before it, and a release wakes one; in a herd all
-//! watch the same key, and a release wakes all.
+//! Lock contention jobs. In the chain variant, each contender watches its predecessor's key, so a release wakes one contender. In
+//! the herd variant, all contenders watch the same key, so a release wakes them all.
 
 use serde_json::Map;
 
-use super::{JobResult, Meter, Party, SESSION_MS};
-use crate::clock::{SECOND, run_number};
-use crate::load::crowd::{Ask, Event, HELD, Heard, Talk, UNWATCHED};
+use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
+use crate::clock::{SECOND, unique_run_id};
+use crate::load::pool::{ClientEvent, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
 use crate::load::record::{histogram, record};
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::round;
 
-const ENTER: u32 = 1;
-const LOOK: u32 = 2;
-const LEAVE: u32 = 3;
-const TRY: u32 = 4;
+const TAG_ENQUEUE: u32 = 1;
+const TAG_WATCH: u32 = 2;
+const TAG_RELEASE: u32 = 3;
+const TAG_ACQUIRE: u32 = 4;
 
-/// Handovers within the window: how long each took, and how long the new holder had waited.
-struct Count {
-    from: u64,
-    until: u64,
+/// Statistics of the lock handovers within the measurement window.
+struct HandoverStats {
+    window_start: u64,
+    window_end: u64,
     handovers: u64,
-    asked: u64,
+    requests: u64,
     errors: u64,
-    waits: Vec<u64>,
+    wait_times: Vec<u64>,
     latency: hdrhistogram::Histogram<u64>,
 }
 
-impl Count {
-    fn new(from: u64, until: u64) -> Count {
-        Count { from, until, handovers: 0, asked: 0, errors: 0, waits: Vec::new(), latency: histogram() }
-    }
-
-    fn on_handover(&mut self, now: u64, released: u64, waits_since: u64) {
-        if (self.from..self.until).contains(&now) {
-            self.handovers += 1;
-            record(&mut self.latency, now - released);
-            self.waits.push(now - waits_since);
+impl HandoverStats {
+    fn new(window_start: u64, window_end: u64) -> HandoverStats {
+        HandoverStats {
+            window_start,
+            window_end,
+            handovers: 0,
+            requests: 0,
+            errors: 0,
+            wait_times: Vec::new(),
+            latency: histogram(),
         }
     }
 
-    fn end(
+    fn on_handover(&mut self, now: u64, released_at: u64, waiting_since: u64) {
+        if (self.window_start..self.window_end).contains(&now) {
+            self.handovers += 1;
+            record(&mut self.latency, now - released_at);
+            self.wait_times.push(now - waiting_since);
+        }
+    }
+
+    fn into_result(
         self,
         plan: &Plan,
-        meter: Option<Meter>,
-        party: &Party<'_, impl Talk>,
-        ended: Result<(), Option<String>>,
+        meter: Option<UsageMeter>,
+        ctx: &JobContext<'_, impl ClientProtocol>,
+        result: Result<(), Option<String>>,
     ) -> JobResult {
-        let mut figures = Map::new();
+        let mut metrics = Map::new();
         if let Some(meter) = &meter {
-            meter.stop(plan, party.clock, self.handovers, &mut figures);
+            meter.stop(plan, ctx.clock, self.handovers, &mut metrics);
         }
-        figures.insert("ops_per_s".into(), round(self.handovers as f64 / plan.secs as f64));
-        figures.insert("asked_per_handover".into(), round(self.asked as f64 / self.handovers.max(1) as f64));
-        let mean = self.waits.iter().sum::<u64>() as f64 / self.waits.len().max(1) as f64;
-        let longest = self.waits.iter().max().copied().unwrap_or(0) as f64;
-        figures.insert("max_wait_over_mean".into(), round(if mean > 0.0 { longest / mean } else { 0.0 }));
-        figures.insert("errors".into(), self.errors.into());
-        let mut partial = Vec::new();
-        if let Err(Some(why)) = ended {
-            partial.push(format!("a contender lost its server: {why}"));
+        metrics.insert("ops_per_s".into(), round(self.handovers as f64 / plan.secs as f64));
+        metrics
+            .insert("asked_per_handover".into(), round(self.requests as f64 / self.handovers.max(1) as f64));
+        let mean = self.wait_times.iter().sum::<u64>() as f64 / self.wait_times.len().max(1) as f64;
+        let max_wait = self.wait_times.iter().max().copied().unwrap_or(0) as f64;
+        metrics.insert("max_wait_over_mean".into(), round(if mean > 0.0 { max_wait / mean } else { 0.0 }));
+        metrics.insert("errors".into(), self.errors.into());
+        let mut problems = Vec::new();
+        if let Err(Some(error)) = result {
+            problems.push(format!("a contender lost its server: {error}"));
         }
         if self.handovers == 0 {
-            partial.push("the lock was never handed over".into());
+            problems.push("the lock was never handed over".into());
         }
-        JobResult { figures, latency: self.latency, partial }
+        JobResult { metrics, latency: self.latency, problems }
     }
 }
 
-/// The queue of a chain. It decides from the servers' answers which contender holds the lock. The holder releases the
-/// lock at once, and queues again at the end.
-struct Queue {
-    members: Vec<Member>,
-    next: u64,
-    /// The ticket that released the lock last, its contender, and when.
-    left: u64,
-    leaver: usize,
-    left_at: u64,
-    /// The deletion of its key has been answered.
-    gone: bool,
-    /// The next contender, if it has tried to set its watch since: maybe too late for the watch to fire.
-    looked_late: Option<usize>,
+/// The wait queue of the chain variant. It derives the lock holder from the servers' responses. The holder releases the lock
+/// immediately and rejoins the end of the queue.
+struct LockQueue {
+    contenders: Vec<Contender>,
+    next_sequence: u64,
+    /// The sequence number of the contender that last released the lock.
+    released_sequence: u64,
+    releaser: usize,
+    released_at: u64,
+    /// Whether the deletion of the last holder's key has been acknowledged.
+    is_key_deleted: bool,
+    /// The next contender, if its watch request completed after the release. That watch may have been set too late to fire.
+    late_watcher: Option<usize>,
 }
 
 #[derive(Clone, Copy)]
-struct Member {
-    ticket: u64,
-    waits_since: u64,
-    watches: bool,
+struct Contender {
+    sequence: u64,
+    waiting_since: u64,
+    is_watching: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Turn {
-    /// This contender holds the lock.
-    Holds(usize),
-    /// This contender sets a watch on the key before its own.
-    Looks,
-    Waits,
+enum LockAction {
+    /// The contender with this index now holds the lock.
+    Acquire(usize),
+    /// The contender must watch its predecessor's key.
+    Watch,
+    Wait,
 }
 
-impl Queue {
-    /// Tickets begin at `next`.
-    fn new(contenders: usize, next: u64, now: u64) -> Queue {
-        let member = Member { ticket: 0, waits_since: now, watches: false };
-        let members = vec![member; contenders];
-        Queue {
-            members,
-            next,
-            left: next - 1,
-            leaver: usize::MAX,
-            left_at: now,
-            gone: true,
-            looked_late: None,
+impl LockQueue {
+    /// Creates a queue of `count` contenders whose sequence numbers begin at `next_sequence`.
+    fn new(count: usize, next_sequence: u64, now: u64) -> LockQueue {
+        let contender = Contender { sequence: 0, waiting_since: now, is_watching: false };
+        let contenders = vec![contender; count];
+        LockQueue {
+            contenders,
+            next_sequence,
+            released_sequence: next_sequence - 1,
+            releaser: usize::MAX,
+            released_at: now,
+            is_key_deleted: true,
+            late_watcher: None,
         }
     }
 
-    fn enter(&mut self, who: usize, now: u64) -> u64 {
-        self.members[who] = Member { ticket: self.next, waits_since: now, watches: false };
-        self.next += 1;
-        self.members[who].ticket
+    fn enqueue(&mut self, index: usize, now: u64) -> u64 {
+        self.contenders[index] =
+            Contender { sequence: self.next_sequence, waiting_since: now, is_watching: false };
+        self.next_sequence += 1;
+        self.contenders[index].sequence
     }
 
-    fn leave(&mut self, who: usize, now: u64) -> u64 {
-        (self.left, self.leaver, self.left_at) = (self.members[who].ticket, who, now);
-        (self.gone, self.looked_late) = (false, None);
-        self.left
+    fn release(&mut self, index: usize, now: u64) -> u64 {
+        (self.released_sequence, self.releaser, self.released_at) =
+            (self.contenders[index].sequence, index, now);
+        (self.is_key_deleted, self.late_watcher) = (false, None);
+        self.released_sequence
     }
 
-    fn on(&mut self, who: usize, event: Event, now: u64) -> Turn {
-        let member = &mut self.members[who];
-        let first = member.ticket == self.left + 1;
+    fn on_event(&mut self, index: usize, event: Event, now: u64) -> LockAction {
+        let contender = &mut self.contenders[index];
+        let is_next = contender.sequence == self.released_sequence + 1;
         match event {
-            Event::Done { tag: ENTER | LOOK, .. } if first && self.gone => Turn::Holds(who),
-            Event::Done { tag: ENTER, .. } => Turn::Looks,
-            // The key before its own does not exist yet.
-            Event::Done { tag: LOOK, code: UNWATCHED, .. } if !first => Turn::Looks,
-            Event::Done { tag: LOOK, code, .. } => {
-                member.watches = code != UNWATCHED;
-                if first {
-                    self.looked_late = Some(who);
+            Event::Done { tag: TAG_ENQUEUE | TAG_WATCH, .. } if is_next && self.is_key_deleted => {
+                LockAction::Acquire(index)
+            }
+            Event::Done { tag: TAG_ENQUEUE, .. } => LockAction::Watch,
+            // The predecessor's key does not exist yet.
+            Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } if !is_next => LockAction::Watch,
+            Event::Done { tag: TAG_WATCH, code, .. } => {
+                contender.is_watching = code != WATCH_KEY_MISSING;
+                if is_next {
+                    self.late_watcher = Some(index);
                 }
-                Turn::Waits
+                LockAction::Wait
             }
-            Event::Done { tag: LEAVE, .. } if who == self.leaver => {
-                self.gone = true;
-                self.looked_late.take().map_or(Turn::Waits, Turn::Holds)
+            Event::Done { tag: TAG_RELEASE, .. } if index == self.releaser => {
+                self.is_key_deleted = true;
+                self.late_watcher.take().map_or(LockAction::Wait, LockAction::Acquire)
             }
-            // From a watch that an earlier turn did not wait for.
-            Event::Fired if !member.watches => Turn::Waits,
-            Event::Fired if first && now >= self.left_at => Turn::Holds(who),
+            // Ignore a stale watch from the contender's previous place in the queue.
+            Event::WatchFired if !contender.is_watching => LockAction::Wait,
+            Event::WatchFired if is_next && now >= self.released_at => LockAction::Acquire(index),
             // A server that lags has reported the creation of the key, not its deletion.
-            Event::Fired => {
-                member.watches = false;
-                Turn::Looks
+            Event::WatchFired => {
+                contender.is_watching = false;
+                LockAction::Watch
             }
-            _ => Turn::Waits,
+            _ => LockAction::Wait,
         }
     }
 }
 
-/// Connects the contenders, and opens their sessions or leases. Returns them, the first one's number, and the directory
-/// of the lock.
-fn gather<T: Talk>(plan: &Plan) -> Result<(Party<'_, T>, usize, String), Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let first = party.invite(plan.conns)?;
-    let root = party.make_root(first)?;
-    party.open_all(first, plan.conns)?;
-    Ok((party, first, root))
+/// Connects the contenders and opens their sessions or leases. Returns the context, the first client's index and the lock's
+/// directory.
+fn connect_contenders<T: ClientProtocol>(
+    plan: &Plan,
+) -> Result<(JobContext<'_, T>, usize, String), RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let root = ctx.create_root(first_client)?;
+    ctx.open_sessions(first_client, plan.conns)?;
+    Ok((ctx, first_client, root))
 }
 
-/// The window begins after the warm-up.
-fn window(party: &Party<'_, impl Talk>) -> (u64, u64, Count) {
-    let from = party.clock.now() + party.plan.warmup * SECOND;
-    let until = from + party.plan.secs * SECOND;
-    (from, until, Count::new(from, until))
+/// Returns the start and end of the measurement window, which follows the warm-up, and empty statistics.
+fn measurement_window(ctx: &JobContext<'_, impl ClientProtocol>) -> (u64, u64, HandoverStats) {
+    let window_start = ctx.clock.now() + ctx.plan.warmup * SECOND;
+    let window_end = window_start + ctx.plan.secs * SECOND;
+    (window_start, window_end, HandoverStats::new(window_start, window_end))
 }
 
-pub fn chain<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let (mut party, first, root) = gather::<T>(plan)?;
-    let clock = party.clock;
-    let key = |ticket: u64| format!("{root}/chain-{ticket:010}");
-    let mut queue = Queue::new(plan.conns, run_number(), clock.now());
-    for who in 0..plan.conns {
-        let mine = queue.enter(who, clock.now());
-        party.crowd.ask(first + who, Ask::Make { key: &key(mine), ephemeral: true }, ENTER);
+pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let (mut ctx, first_client, root) = connect_contenders::<T>(plan)?;
+    let clock = ctx.clock;
+    let key = |sequence: u64| format!("{root}/chain-{sequence:010}");
+    let mut queue = LockQueue::new(plan.conns, unique_run_id(), clock.now());
+    for index in 0..plan.conns {
+        let sequence = queue.enqueue(index, clock.now());
+        ctx.pool.send(
+            first_client + index,
+            Request::Create { key: &key(sequence), ephemeral: true },
+            TAG_ENQUEUE,
+        );
     }
-    let (from, until, mut count) = window(&party);
+    let (window_start, window_end, mut stats) = measurement_window(&ctx);
     let mut meter = None;
-    let ended = party.hear_until(until, |crowd, heard| {
-        if meter.is_none() && heard.now >= from {
-            meter = Some(Meter::start(plan, clock));
-            count.asked = 0;
+    let result = ctx.run_until(window_end, |pool, received| {
+        if meter.is_none() && received.time >= window_start {
+            meter = Some(UsageMeter::start(plan, clock));
+            stats.requests = 0;
         }
-        let Heard { member, event, now } = heard;
+        let ClientEvent { client, event, time } = received;
         match event {
-            // This includes the case that the key does not exist.
-            Event::Done { tag: LOOK, .. } => {}
+            // A failed watch, for example on a missing key, is not an error.
+            Event::Done { tag: TAG_WATCH, .. } => {}
             Event::Done { code, .. } if code != 0 => {
-                count.errors += 1;
+                stats.errors += 1;
                 return Ok(false);
             }
-            Event::Lost => return Err(()),
+            Event::Disconnected => return Err(()),
             _ => {}
         }
-        match queue.on(member - first, event, now) {
-            Turn::Holds(who) => {
-                let Member { waits_since, .. } = queue.members[who];
-                count.on_handover(now, queue.left_at, waits_since);
-                crowd.ask(first + who, Ask::Drop(&key(queue.leave(who, clock.now()))), LEAVE);
-                let next = key(queue.enter(who, clock.now()));
-                crowd.ask(first + who, Ask::Make { key: &next, ephemeral: true }, ENTER);
-                count.asked += 3;
+        match queue.on_event(client - first_client, event, time) {
+            LockAction::Acquire(index) => {
+                let Contender { waiting_since, .. } = queue.contenders[index];
+                stats.on_handover(time, queue.released_at, waiting_since);
+                pool.send(
+                    first_client + index,
+                    Request::Delete(&key(queue.release(index, clock.now()))),
+                    TAG_RELEASE,
+                );
+                let next_key = key(queue.enqueue(index, clock.now()));
+                pool.send(
+                    first_client + index,
+                    Request::Create { key: &next_key, ephemeral: true },
+                    TAG_ENQUEUE,
+                );
+                stats.requests += 3;
             }
-            Turn::Looks => {
-                let before = queue.members[member - first].ticket - 1;
-                crowd.ask(member, Ask::WatchOnce(&key(before)), LOOK);
-                count.asked += u64::from(!matches!(event, Event::Done { tag: ENTER, .. }));
+            LockAction::Watch => {
+                let predecessor = queue.contenders[client - first_client].sequence - 1;
+                pool.send(client, Request::WatchOnce(&key(predecessor)), TAG_WATCH);
+                stats.requests += u64::from(!matches!(event, Event::Done { tag: TAG_ENQUEUE, .. }));
             }
-            Turn::Waits => {}
+            LockAction::Wait => {}
         }
         Ok(false)
     });
-    Ok(count.end(plan, meter, &party, ended))
+    Ok(stats.into_result(plan, meter, &ctx, result))
 }
 
-pub fn herd<T: Talk>(plan: &Plan) -> Result<JobResult, Trouble> {
-    let (mut party, first, root) = gather::<T>(plan)?;
-    let key = format!("{root}/herd-{}", run_number());
-    let clock = party.clock;
-    let (from, until, mut count) = window(&party);
+pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let (mut ctx, first_client, root) = connect_contenders::<T>(plan)?;
+    let key = format!("{root}/herd-{}", unique_run_id());
+    let clock = ctx.clock;
+    let (window_start, window_end, mut stats) = measurement_window(&ctx);
     let mut meter = None;
-    let (mut holder, mut left_at) = (None, clock.now());
+    let (mut holder, mut released_at) = (None, clock.now());
     let mut watching = vec![false; plan.conns];
-    let mut since = vec![clock.now(); plan.conns];
-    for member in first..first + plan.conns {
-        party.crowd.ask(member, Ask::Acquire(&key), TRY);
+    let mut waiting_since = vec![clock.now(); plan.conns];
+    for client in first_client..first_client + plan.conns {
+        ctx.pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
     }
-    let ended = party.hear_until(until, |crowd, heard| {
-        if meter.is_none() && heard.now >= from {
-            meter = Some(Meter::start(plan, clock));
-            count.asked = 0;
+    let result = ctx.run_until(window_end, |pool, received| {
+        if meter.is_none() && received.time >= window_start {
+            meter = Some(UsageMeter::start(plan, clock));
+            stats.requests = 0;
         }
-        let Heard { member, event, now } = heard;
+        let ClientEvent { client, event, time } = received;
         match event {
-            Event::Done { tag: TRY, code: 0, .. } => {
-                holder = Some(member);
-                count.on_handover(now, left_at, since[member - first]);
-                since[member - first] = now;
+            Event::Done { tag: TAG_ACQUIRE, code: 0, .. } => {
+                holder = Some(client);
+                stats.on_handover(time, released_at, waiting_since[client - first_client]);
+                waiting_since[client - first_client] = time;
             }
-            Event::Done { tag: TRY, code: HELD, .. } => {
-                count.asked += 1;
-                crowd.ask(member, Ask::WatchOnce(&key), LOOK);
+            Event::Done { tag: TAG_ACQUIRE, code: LOCK_HELD, .. } => {
+                stats.requests += 1;
+                pool.send(client, Request::WatchOnce(&key), TAG_WATCH);
             }
-            Event::Done { tag: LOOK, code: 0, .. } => watching[member - first] = true,
+            Event::Done { tag: TAG_WATCH, code: 0, .. } => watching[client - first_client] = true,
             // The holder released the lock between the attempt and the watch.
-            Event::Done { tag: LOOK, .. } => {
-                count.asked += 1;
-                crowd.ask(member, Ask::Acquire(&key), TRY);
+            Event::Done { tag: TAG_WATCH, .. } => {
+                stats.requests += 1;
+                pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
             }
-            Event::Fired => {
-                count.asked += 1;
-                watching[member - first] = false;
-                crowd.ask(member, Ask::Acquire(&key), TRY);
+            Event::WatchFired => {
+                stats.requests += 1;
+                watching[client - first_client] = false;
+                pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
             }
-            Event::Done { code, .. } => count.errors += u64::from(code != 0),
-            Event::Lost => return Err(()),
+            Event::Done { code, .. } => stats.errors += u64::from(code != 0),
+            Event::Disconnected => return Err(()),
             _ => {}
         }
-        // The lock is released once all others watch, so that every release wakes the same number.
-        if let Some(member) = holder
+        // Release the lock only when all other contenders are watching, so that every release wakes the same number of them.
+        if let Some(client) = holder
             && watching.iter().filter(|watching| **watching).count() + 1 == plan.conns
         {
-            (holder, left_at) = (None, clock.now());
+            (holder, released_at) = (None, clock.now());
             watching.fill(false);
-            count.asked += 2;
-            crowd.ask(member, Ask::Drop(&key), LEAVE);
-            crowd.ask(member, Ask::Acquire(&key), TRY);
+            stats.requests += 2;
+            pool.send(client, Request::Delete(&key), TAG_RELEASE);
+            pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
         }
         Ok(false)
     });
-    Ok(count.end(plan, meter, &party, ended))
+    Ok(stats.into_result(plan, meter, &ctx, result))
 }
 
 #[cfg(test)]
@@ -290,63 +317,72 @@ mod tests {
         Event::Done { tag, code: 0, value: 0 }
     }
 
-    /// Three contenders with tickets 5, 6, 7. The first gets the lock at 10, releases it, and queues again with 8.
-    fn three() -> Queue {
-        let mut queue = Queue::new(3, 5, 0);
-        (0..3).for_each(|who| assert_eq!(queue.enter(who, 0), 5 + who as u64));
-        assert_eq!(queue.on(0, done(ENTER), 10), Turn::Holds(0));
-        assert_eq!((queue.leave(0, 11), queue.enter(0, 11)), (5, 8));
+    /// Three contenders with sequence numbers 5, 6 and 7. The first acquires the lock at time 10, releases it, and rejoins with
+    /// number 8.
+    fn queue_of_three() -> LockQueue {
+        let mut queue = LockQueue::new(3, 5, 0);
+        (0..3).for_each(|index| assert_eq!(queue.enqueue(index, 0), 5 + index as u64));
+        assert_eq!(queue.on_event(0, done(TAG_ENQUEUE), 10), LockAction::Acquire(0));
+        assert_eq!((queue.release(0, 11), queue.enqueue(0, 11)), (5, 8));
         queue
     }
 
     #[test]
     fn a_waiter_takes_the_lock_when_notified_of_its_release() {
-        let mut queue = three();
-        // Answered before the first contender's key is deleted.
-        assert_eq!(queue.on(1, done(ENTER), 10), Turn::Looks);
-        assert_eq!(queue.on(1, done(LOOK), 10), Turn::Waits);
-        assert_eq!(queue.on(2, done(ENTER), 10), Turn::Looks);
-        assert_eq!(queue.on(2, done(LOOK), 10), Turn::Waits);
-        assert_eq!(queue.on(1, Event::Fired, 20), Turn::Holds(1));
-        queue.leave(1, 21);
-        queue.enter(1, 21);
-        assert_eq!(queue.on(0, done(LEAVE), 22), Turn::Waits, "the next contender has already been notified");
-        assert_eq!(queue.on(0, done(ENTER), 22), Turn::Looks);
-        assert_eq!(queue.on(2, Event::Fired, 30), Turn::Holds(2));
+        let mut queue = queue_of_three();
+        // These responses arrive before the first contender's key is deleted.
+        assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 10), LockAction::Watch);
+        assert_eq!(queue.on_event(1, done(TAG_WATCH), 10), LockAction::Wait);
+        assert_eq!(queue.on_event(2, done(TAG_ENQUEUE), 10), LockAction::Watch);
+        assert_eq!(queue.on_event(2, done(TAG_WATCH), 10), LockAction::Wait);
+        assert_eq!(queue.on_event(1, Event::WatchFired, 20), LockAction::Acquire(1));
+        queue.release(1, 21);
+        queue.enqueue(1, 21);
+        assert_eq!(
+            queue.on_event(0, done(TAG_RELEASE), 22),
+            LockAction::Wait,
+            "the next contender has already been notified"
+        );
+        assert_eq!(queue.on_event(0, done(TAG_ENQUEUE), 22), LockAction::Watch);
+        assert_eq!(queue.on_event(2, Event::WatchFired, 30), LockAction::Acquire(2));
     }
 
-    /// Regression: an event from before the release was taken for the handover, whose duration then was negative.
+    /// Regression test: an event from before the release was mistaken for the handover, which gave a negative duration.
     #[test]
     fn an_event_from_before_the_release_does_not_grant_the_lock() {
-        let mut queue = three();
-        assert_eq!(queue.on(1, done(ENTER), 9), Turn::Looks);
-        assert_eq!(queue.on(1, done(LOOK), 9), Turn::Waits);
-        assert_eq!(queue.on(1, Event::Fired, 10), Turn::Looks, "of its beginning");
-        assert_eq!(queue.on(1, Event::Fired, 12), Turn::Waits, "no watch stands");
-        assert_eq!(queue.on(1, done(LOOK), 12), Turn::Waits);
-        assert_eq!(queue.on(1, Event::Fired, 13), Turn::Holds(1));
+        let mut queue = queue_of_three();
+        assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 9), LockAction::Watch);
+        assert_eq!(queue.on_event(1, done(TAG_WATCH), 9), LockAction::Wait);
+        assert_eq!(queue.on_event(1, Event::WatchFired, 10), LockAction::Watch, "of its beginning");
+        assert_eq!(queue.on_event(1, Event::WatchFired, 12), LockAction::Wait, "no watch stands");
+        assert_eq!(queue.on_event(1, done(TAG_WATCH), 12), LockAction::Wait);
+        assert_eq!(queue.on_event(1, Event::WatchFired, 13), LockAction::Acquire(1));
     }
 
     #[test]
     fn a_waiter_without_a_watch_polls_until_the_preceding_key_exists() {
-        let mut queue = three();
-        let nothing = Event::Done { tag: LOOK, code: UNWATCHED, value: 0 };
-        assert_eq!(queue.on(2, done(ENTER), 12), Turn::Looks);
-        assert_eq!(queue.on(2, nothing, 13), Turn::Looks);
-        assert_eq!(queue.on(1, done(ENTER), 14), Turn::Looks);
-        assert_eq!(queue.on(1, nothing, 15), Turn::Waits, "the preceding key is gone");
-        assert_eq!(queue.on(0, done(LEAVE), 16), Turn::Holds(1));
+        let mut queue = queue_of_three();
+        let key_missing = Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, value: 0 };
+        assert_eq!(queue.on_event(2, done(TAG_ENQUEUE), 12), LockAction::Watch);
+        assert_eq!(queue.on_event(2, key_missing, 13), LockAction::Watch);
+        assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 14), LockAction::Watch);
+        assert_eq!(queue.on_event(1, key_missing, 15), LockAction::Wait, "the preceding key is gone");
+        assert_eq!(queue.on_event(0, done(TAG_RELEASE), 16), LockAction::Acquire(1));
     }
 
     #[test]
     fn a_watch_that_came_too_late_is_not_waited_for() {
-        let mut queue = three();
-        assert_eq!(queue.on(1, done(ENTER), 12), Turn::Looks);
-        assert_eq!(queue.on(1, done(LOOK), 13), Turn::Waits);
-        assert_eq!(queue.on(0, done(LEAVE), 14), Turn::Holds(1));
-        queue.leave(1, 15);
-        queue.enter(1, 15);
-        assert_eq!(queue.on(1, done(LEAVE), 16), Turn::Waits);
-        assert_eq!(queue.on(2, done(ENTER), 17), Turn::Holds(2), "answered after the key before it was gone");
+        let mut queue = queue_of_three();
+        assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 12), LockAction::Watch);
+        assert_eq!(queue.on_event(1, done(TAG_WATCH), 13), LockAction::Wait);
+        assert_eq!(queue.on_event(0, done(TAG_RELEASE), 14), LockAction::Acquire(1));
+        queue.release(1, 15);
+        queue.enqueue(1, 15);
+        assert_eq!(queue.on_event(1, done(TAG_RELEASE), 16), LockAction::Wait);
+        assert_eq!(
+            queue.on_event(2, done(TAG_ENQUEUE), 17),
+            LockAction::Acquire(2),
+            "answered after the key before it was gone"
+        );
     }
 }

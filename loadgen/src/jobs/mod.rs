@@ -1,172 +1,173 @@
-//! Scripted workloads: watches, sessions, creates, restarts. Each returns figures and a histogram, which are printed and stored
-//! like those of reads and writes.
+//! Jobs are scripted workloads, such as watches, sessions, creates and restarts. Each job returns metrics and a latency
+//! histogram, which are printed and stored like the results of a read/write workload.
 
-mod beside;
+mod background;
 mod checks;
 mod churn;
+mod context;
 mod create;
 mod discover;
 mod elect;
 mod expire;
+mod failover;
 mod fanout;
 mod health;
-mod keep;
+mod keep_alive;
 mod leases;
 mod lists;
 mod lock;
 mod mix;
-mod party;
 mod phases;
 mod restart;
 mod storm;
-mod vigil;
-mod wake;
+mod watch_latency;
 
 use std::io;
 
+use context::JobContext;
 use hdrhistogram::Histogram;
-use party::Party;
 use serde_json::{Map, Value, json};
 
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::cluster::procfs::{self, Machine, Usage};
-use crate::load::crowd::{Talk, consul::Consul, etcd::Etcd, native::Native, zk::Zk};
-use crate::load::run::Trouble;
+use crate::cluster::procfs::{self, MachineStats, Usage};
+use crate::load::pool::{
+    ClientProtocol, consul::ConsulClient, etcd::EtcdClient, native::NativeClient, zk::ZkClient,
+};
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
-use crate::words::Job;
-use crate::words::Protocol;
+use crate::types::Job;
+use crate::types::Protocol;
 
-const CONNECT_PATIENCE: u64 = 120 * SECOND;
+const CONNECT_TIMEOUT: u64 = 120 * SECOND;
 const SESSION_MS: u32 = 30_000;
-/// The code for a key that exists already: it counts as created.
+/// ZooKeeper's error code for a key that already exists. Jobs treat it as a successful create.
 const NODE_EXISTS: i32 = -110;
 
-/// The result of a job.
 pub struct JobResult {
-    pub figures: Map<String, Value>,
+    pub metrics: Map<String, Value>,
     pub latency: Histogram<u64>,
-    pub partial: Vec<String>,
+    pub problems: Vec<String>,
 }
 
-pub fn run(plan: &Plan, job: Job) -> Result<JobResult, Trouble> {
+pub fn run(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
     match plan.target {
-        Protocol::Zk => run_with::<Zk>(plan, job),
-        Protocol::Native => run_with::<Native>(plan, job),
-        Protocol::Etcd => run_with::<Etcd>(plan, job),
-        Protocol::Consul => run_with::<Consul>(plan, job),
-        Protocol::Dns => Err(Trouble::Prepare("DNS does not support scripted workloads".into())),
+        Protocol::Zk => run_with::<ZkClient>(plan, job),
+        Protocol::Native => run_with::<NativeClient>(plan, job),
+        Protocol::Etcd => run_with::<EtcdClient>(plan, job),
+        Protocol::Consul => run_with::<ConsulClient>(plan, job),
+        Protocol::Dns => Err(RunError::Prepare("DNS does not support scripted workloads".into())),
     }
 }
 
-fn run_with<T: Talk>(plan: &Plan, job: Job) -> Result<JobResult, Trouble> {
+fn run_with<T: ClientProtocol>(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
     match job {
         Job::Create => create::run::<T>(plan),
         Job::Fanout => fanout::run::<T>(plan),
         Job::Churn => churn::run::<T>(plan),
         Job::Expire => expire::run::<T>(plan),
         Job::Restart => restart::run(plan),
-        Job::Keep => keep::run::<T>(plan),
-        Job::Chain => lock::chain::<T>(plan),
-        Job::Herd => lock::herd::<T>(plan),
-        Job::Wake => wake::run::<T>(plan),
+        Job::Keep => keep_alive::run::<T>(plan),
+        Job::Chain => lock::run_chain::<T>(plan),
+        Job::Herd => lock::run_herd::<T>(plan),
+        Job::Wake => watch_latency::run::<T>(plan),
         Job::Elect => elect::run::<T>(plan),
         Job::Storm => storm::run::<T>(plan),
         Job::Phases => phases::run::<T>(plan, false),
         Job::Flood => phases::run::<T>(plan, true),
-        Job::Lists => mix::run::<T, mix::Keeper<Lists>>(plan),
-        Job::Multis => mix::run::<T, mix::Keeper<Multis>>(plan),
-        Job::Mixed | Job::TxnPut => mix::run::<T, mix::Mixed>(plan),
-        Job::Kube => mix::run::<T, mix::Kube<Steady>>(plan),
-        Job::KubeChurn => mix::run::<T, mix::Kube<Churning>>(plan),
-        Job::KubeEvents => mix::run::<T, mix::Events>(plan),
+        Job::Lists => mix::run::<T, mix::KeeperWorkload<ListHeavy>>(plan),
+        Job::Multis => mix::run::<T, mix::KeeperWorkload<MultiHeavy>>(plan),
+        Job::Mixed | Job::TxnPut => mix::run::<T, mix::TxnWorkload>(plan),
+        Job::Kube => mix::run::<T, mix::KubeWorkload<SteadyTraffic>>(plan),
+        Job::KubeChurn => mix::run::<T, mix::KubeWorkload<ChurnTraffic>>(plan),
+        Job::KubeEvents => mix::run::<T, mix::EventsWorkload>(plan),
         Job::KubeLists => lists::run::<T>(plan),
-        Job::Renew => leases::renew::<T>(plan),
-        Job::Lapse => leases::lapse::<T>(plan, 10),
-        Job::LapseLarge => leases::lapse::<T>(plan, 1000),
-        Job::Vigil => vigil::run::<T>(plan),
-        Job::Catalog => mix::run::<T, mix::Catalog<0>>(plan),
-        Job::Register => mix::run::<T, mix::Catalog<1>>(plan),
-        Job::Checks => checks::renew::<T>(plan),
-        Job::Flaps => checks::vigil::<T>(plan),
-        Job::Fails => health::fails::<T>(plan),
-        Job::Leaves => health::leaves::<T>(plan),
-        Job::Services => health::services::<T>(plan),
+        Job::Renew => leases::run_renewals::<T>(plan),
+        Job::Lapse => leases::run_expiry::<T>(plan, 10),
+        Job::LapseLarge => leases::run_expiry::<T>(plan, 1000),
+        Job::Vigil => failover::run::<T>(plan),
+        Job::Catalog => mix::run::<T, mix::CatalogWorkload<0>>(plan),
+        Job::Register => mix::run::<T, mix::CatalogWorkload<1>>(plan),
+        Job::Checks => checks::run_renewals::<T>(plan),
+        Job::Flaps => checks::run_failover::<T>(plan),
+        Job::Fails => health::run_check_failures::<T>(plan),
+        Job::Leaves => health::run_deregistrations::<T>(plan),
+        Job::Services => health::run_registrations::<T>(plan),
         Job::Discover => discover::run::<T>(plan),
     }
 }
 
-struct Lists;
+struct ListHeavy;
 
-impl mix::Mostly for Lists {
+impl mix::KeeperProfile for ListHeavy {
     const WEIGHTS: [u64; 4] = [20, 2, 2, 75];
-    const NAME: usize = 10;
-    const WRITES: bool = false;
+    const NAME_LEN: usize = 10;
+    const MULTI_WRITES: bool = false;
 }
 
-struct Multis;
+struct MultiHeavy;
 
-impl mix::Mostly for Multis {
+impl mix::KeeperProfile for MultiHeavy {
     const WEIGHTS: [u64; 4] = [20, 5, 5, 70];
-    const NAME: usize = 50;
-    const WRITES: bool = true;
+    const NAME_LEN: usize = 50;
+    const MULTI_WRITES: bool = true;
 }
 
-struct Steady;
+struct SteadyTraffic;
 
-impl mix::Traffic for Steady {
-    const WRITES: [u64; 3] = [90, 5, 5];
-    const READS: bool = true;
+impl mix::TrafficProfile for SteadyTraffic {
+    const WRITE_WEIGHTS: [u64; 3] = [90, 5, 5];
+    const HAS_READS: bool = true;
 }
 
-struct Churning;
+struct ChurnTraffic;
 
-impl mix::Traffic for Churning {
-    const WRITES: [u64; 3] = [0, 40, 60];
-    const READS: bool = false;
+impl mix::TrafficProfile for ChurnTraffic {
+    const WRITE_WEIGHTS: [u64; 3] = [0, 40, 60];
+    const HAS_READS: bool = false;
 }
 
 /// Resource usage between two points in time.
-struct Meter {
+struct UsageMeter {
     servers: Vec<(u32, Option<Usage>)>,
-    machine: Machine,
+    machine: MachineStats,
     client_cpu_us: u64,
-    since: u64,
+    start: u64,
 }
 
-impl Meter {
-    fn start(plan: &Plan, clock: Clock) -> Meter {
-        Meter {
+impl UsageMeter {
+    fn start(plan: &Plan, clock: Clock) -> UsageMeter {
+        UsageMeter {
             servers: plan.pids.iter().map(|&pid| (pid, procfs::usage(pid))).collect(),
-            machine: Machine::now(plan.disk.as_deref()),
-            client_cpu_us: procfs::own_cpu_us(),
-            since: clock.now(),
+            machine: MachineStats::now(plan.disk.as_deref()),
+            client_cpu_us: procfs::process_cpu_us(),
+            start: clock.now(),
         }
     }
 
-    /// Adds the usage since the start to the figures, also per operation.
-    fn stop(&self, plan: &Plan, clock: Clock, ops: u64, into: &mut Map<String, Value>) {
-        let secs = (clock.now() - self.since) as f64 / 1e9;
+    /// Adds the usage since `start` to `metrics`, both in total and per operation.
+    fn stop(&self, plan: &Plan, clock: Clock, ops: u64, metrics: &mut Map<String, Value>) {
+        let secs = (clock.now() - self.start) as f64 / 1e9;
         let per_op = |cpu: u64| if ops == 0 { Value::Null } else { round(cpu as f64 / ops as f64) };
-        let pairs: Vec<(u32, Usage, Usage)> = self
+        let usages: Vec<(u32, Usage, Usage)> = self
             .servers
             .iter()
             .filter_map(|&(pid, before)| Some((pid, before?, procfs::usage(pid)?)))
             .collect();
-        if !pairs.is_empty() {
-            let cpu: u64 = pairs.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
-            into.insert("server_cpu_us_per_op".into(), per_op(cpu));
-            into.insert("server_cpu_percent".into(), round(cpu as f64 / 1e4 / secs));
+        if !usages.is_empty() {
+            let cpu: u64 = usages.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
+            metrics.insert("server_cpu_us_per_op".into(), per_op(cpu));
+            metrics.insert("server_cpu_percent".into(), round(cpu as f64 / 1e4 / secs));
         }
-        into.insert("client_cpu_us_per_op".into(), per_op(procfs::own_cpu_us() - self.client_cpu_us));
-        into.insert("servers".into(), pairs.iter().map(crate::results::output::server_json).collect());
-        let machine = Machine::now(plan.disk.as_deref()).since(&self.machine);
-        crate::results::output::machine_json(plan, &machine, secs, into);
+        metrics.insert("client_cpu_us_per_op".into(), per_op(procfs::process_cpu_us() - self.client_cpu_us));
+        metrics.insert("servers".into(), usages.iter().map(crate::results::output::server_json).collect());
+        let machine = MachineStats::now(plan.disk.as_deref()).since(&self.machine);
+        crate::results::output::add_machine_metrics(plan, &machine, secs, metrics);
     }
 }
 
-fn local(error: io::Error) -> Trouble {
-    Trouble::Local(error.to_string())
+fn local_error(error: io::Error) -> RunError {
+    RunError::Local(error.to_string())
 }
 
 fn millis(nanos: u64) -> Value {
@@ -179,19 +180,19 @@ fn median(values: &mut [u64]) -> u64 {
 }
 
 /// The whole result, as it is printed and stored.
-pub fn json(plan: &Plan, ended: &JobResult) -> Value {
-    let mut object = histogram_json(&ended.latency);
+pub fn to_json(plan: &Plan, result: &JobResult) -> Value {
+    let mut object = histogram_json(&result.latency);
     object.insert("job".into(), json!(plan.job));
     object.insert("clients".into(), plan.clients().into());
-    object.extend(ended.figures.clone());
+    object.extend(result.metrics.clone());
     object.insert("invalid".into(), json!([]));
-    object.insert("partial".into(), json!(ended.partial));
+    object.insert("partial".into(), json!(result.problems));
     object.insert("plan".into(), json!(plan));
     Value::Object(object)
 }
 
-/// One figure a line.
-pub fn text(plan: &Plan, ended: &JobResult) -> String {
+/// Formats the result with one metric per line.
+pub fn to_text(plan: &Plan, result: &JobResult) -> String {
     let mut text = format!(
         "{:?}, {}, {} clients on {} server(s)\n",
         plan.target,
@@ -199,7 +200,7 @@ pub fn text(plan: &Plan, ended: &JobResult) -> String {
         plan.clients(),
         plan.servers.len()
     );
-    if let Value::Object(object) = json(plan, ended) {
+    if let Value::Object(object) = to_json(plan, result) {
         for (name, value) in object.iter().filter(|(_, value)| value.is_number()) {
             text.push_str(&format!("{name:<28} {value:>14}\n"));
         }
@@ -214,6 +215,6 @@ pub fn text(plan: &Plan, ended: &JobResult) -> String {
             ));
         }
     }
-    ended.partial.iter().for_each(|why| text.push_str(&format!("PARTIAL: {why}\n")));
+    result.problems.iter().for_each(|error| text.push_str(&format!("PARTIAL: {error}\n")));
     text
 }

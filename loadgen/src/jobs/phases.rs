@@ -1,102 +1,106 @@
-//! The phases of zk-latencies, one after the other over the same nodes: create, set, get, delete, create ephemerals,
-//! watch them, delete them and wait until every watch has fired.
+//! Runs the phases of zk-latencies in sequence: create, set, get and delete znodes, then create, watch and delete ephemeral
+//! znodes. Finally waits until every watch has fired.
 
 use serde_json::{Map, Value};
 
-use super::{JobResult, Meter, Party, SESSION_MS};
-use crate::clock::{SECOND, run_number};
-use crate::load::crowd::{Ask, Crowd, Event, Talk};
+use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
+use crate::clock::{SECOND, unique_run_id};
+use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::histogram;
-use crate::load::run::Trouble;
+use crate::load::run::RunError;
 use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
-use crate::words::Protocol;
+use crate::types::Protocol;
 
-/// 10,000 at full scale.
+/// The number of znodes at small scale. Full scale uses 10,000.
 const NODES: u64 = 1000;
-const NOTICE_PATIENCE: u64 = 60 * SECOND;
+const NOTIFICATION_TIMEOUT: u64 = 60 * SECOND;
 
-/// Requests in flight on each connection: one, or all at once if the protocol and this client allow that.
-fn flight(target: Protocol, all_at_once: bool) -> usize {
+/// Returns the limit on outstanding requests per connection. With `all_at_once`, it is as high as the protocol and this client
+/// allow.
+fn max_in_flight(target: Protocol, all_at_once: bool) -> usize {
     match (all_at_once, target) {
         (false, _) => 1,
         (true, Protocol::Zk | Protocol::Native) => usize::MAX,
-        // More would not fit the initial window of a connection.
+        // More requests would exceed the connection's initial flow-control window.
         (true, Protocol::Etcd) => 100,
         (true, Protocol::Consul | Protocol::Dns) => 16,
     }
 }
 
-pub fn run<T: Talk>(plan: &Plan, all_at_once: bool) -> Result<JobResult, Trouble> {
-    let mut party = Party::<T>::new(plan, SESSION_MS)?;
-    let first = party.invite(plan.conns)?;
-    let root = party.make_root(first)?;
-    party.open_all(first, plan.conns)?;
-    let clock = party.clock;
-    let (nodes, flight) = (plan.scale_up(NODES) as usize, flight(plan.target, all_at_once));
-    let kept = |nth: usize| format!("{root}/lat-{nth:06}");
-    let run = run_number();
-    let ephemeral = |nth: usize| format!("{root}/eph-{run}-{nth:06}");
-    type Each<'a, T> = Box<dyn Fn(&mut Crowd<T>, usize, usize) + 'a>;
-    fn each<'a, T: Talk>(key: impl Fn(usize) -> String + 'a, ask: fn(&str) -> Ask<'_>) -> Each<'a, T> {
-        Box::new(move |crowd, member, nth| crowd.ask(member, ask(&key(nth)), nth as u32))
+pub fn run<T: ClientProtocol>(plan: &Plan, all_at_once: bool) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let root = ctx.create_root(first_client)?;
+    ctx.open_sessions(first_client, plan.conns)?;
+    let clock = ctx.clock;
+    let (nodes, in_flight) = (plan.scale_up(NODES) as usize, max_in_flight(plan.target, all_at_once));
+    let persistent = |index: usize| format!("{root}/lat-{index:06}");
+    let run_id = unique_run_id();
+    let ephemeral = |index: usize| format!("{root}/eph-{run_id}-{index:06}");
+    type SendFn<'a, T> = Box<dyn Fn(&mut ClientPool<T>, usize, usize) + 'a>;
+    fn sender<'a, T: ClientProtocol>(
+        key: impl Fn(usize) -> String + 'a,
+        make_request: fn(&str) -> Request<'_>,
+    ) -> SendFn<'a, T> {
+        Box::new(move |pool, client, index| pool.send(client, make_request(&key(index)), index as u32))
     }
-    let mut phases: Vec<(&str, Each<'_, T>)> = vec![
-        ("create", each(kept, |key| Ask::Make { key, ephemeral: false })),
-        ("set", each(kept, |key| Ask::Put(key))),
-        ("get", each(kept, |key| Ask::Get { key, revision: 0, stale: false })),
-        ("delete", each(kept, |key| Ask::Drop(key))),
-        ("create_ephemeral", each(ephemeral, |key| Ask::Make { key, ephemeral: true })),
+    let mut phases: Vec<(&str, SendFn<'_, T>)> = vec![
+        ("create", sender(persistent, |key| Request::Create { key, ephemeral: false })),
+        ("set", sender(persistent, |key| Request::Put(key))),
+        ("get", sender(persistent, |key| Request::Get { key, revision: 0, stale: false })),
+        ("delete", sender(persistent, |key| Request::Delete(key))),
+        ("create_ephemeral", sender(ephemeral, |key| Request::Create { key, ephemeral: true })),
     ];
-    // A blocking query would block its connection.
-    let watches = plan.target != Protocol::Consul;
-    if watches {
-        phases.push(("watch", each(ephemeral, |key| Ask::WatchOnce(key))));
+    // Skip watches on Consul, where a blocking query occupies its connection.
+    let has_watches = plan.target != Protocol::Consul;
+    if has_watches {
+        phases.push(("watch", sender(ephemeral, |key| Request::WatchOnce(key))));
     }
-    phases.push(("delete_ephemeral", each(ephemeral, |key| Ask::Drop(key))));
+    phases.push(("delete_ephemeral", sender(ephemeral, |key| Request::Delete(key))));
 
-    let mut figures = Map::new();
-    let meter = Meter::start(plan, clock);
-    let (mut latency, mut errors, mut told) = (histogram(), 0, 0);
-    let (began, mut last_began) = (clock.now(), 0);
-    for (name, each) in &phases {
-        last_began = clock.now();
-        let mut spread = histogram();
-        let members = first..first + plan.conns;
-        let done = party.work_off(
-            members,
+    let mut metrics = Map::new();
+    let meter = UsageMeter::start(plan, clock);
+    let (mut latency, mut errors, mut notifications) = (histogram(), 0, 0);
+    let (start, mut phase_start) = (clock.now(), 0);
+    for (name, send) in &phases {
+        phase_start = clock.now();
+        let mut phase_latency = histogram();
+        let clients = first_client..first_client + plan.conns;
+        let result = ctx.run_batch(
+            clients,
             nodes,
-            flight,
-            |crowd, member, nth| each(crowd, member, nth),
-            &mut spread,
+            in_flight,
+            |pool, client, index| send(pool, client, index),
+            &mut phase_latency,
         )?;
-        let secs = (clock.now() - last_began) as f64 / 1e9;
-        let failed = done.failed.len() as u64;
+        let secs = (clock.now() - phase_start) as f64 / 1e9;
+        let failed = result.failed.len() as u64;
         errors += failed;
-        told += done.fired;
-        latency.add(&spread).expect("same bounds");
-        let mut object = histogram_json(&spread);
+        notifications += result.notifications;
+        latency.add(&phase_latency).expect("same bounds");
+        let mut object = histogram_json(&phase_latency);
         object.insert("ops_per_s".into(), round(nodes as f64 / secs));
         object.insert("ms_per_op".into(), round(secs * 1e3 / nodes as f64));
         object.insert("errors".into(), failed.into());
-        figures.insert((*name).into(), Value::Object(object));
+        metrics.insert((*name).into(), Value::Object(object));
     }
-    let mut partial = Vec::new();
-    if watches {
-        let until = if told < nodes as u64 { clock.now() + NOTICE_PATIENCE } else { 0 };
-        let _ = party.hear_until(until, |_, heard| {
-            told += u64::from(heard.event == Event::Fired);
-            Ok(told >= nodes as u64)
+    let mut problems = Vec::new();
+    if has_watches {
+        let deadline = if notifications < nodes as u64 { clock.now() + NOTIFICATION_TIMEOUT } else { 0 };
+        let _ = ctx.run_until(deadline, |_, received| {
+            notifications += u64::from(received.event == Event::WatchFired);
+            Ok(notifications >= nodes as u64)
         });
-        figures.insert("all_told_ms".into(), super::millis(clock.now() - last_began));
-        if told < nodes as u64 {
-            partial.push(format!("{} notifications did not arrive", nodes as u64 - told));
+        metrics.insert("all_told_ms".into(), super::millis(clock.now() - phase_start));
+        if notifications < nodes as u64 {
+            problems.push(format!("{} notifications did not arrive", nodes as u64 - notifications));
         }
     }
     let ops = (nodes * phases.len()) as u64 - errors;
-    meter.stop(plan, clock, ops, &mut figures);
-    figures.insert("ops_per_s".into(), round(ops as f64 / ((clock.now() - began) as f64 / 1e9)));
-    figures.insert("nodes".into(), nodes.into());
-    figures.insert("errors".into(), errors.into());
-    Ok(JobResult { figures, latency, partial })
+    meter.stop(plan, clock, ops, &mut metrics);
+    metrics.insert("ops_per_s".into(), round(ops as f64 / ((clock.now() - start) as f64 / 1e9)));
+    metrics.insert("nodes".into(), nodes.into());
+    metrics.insert("errors".into(), errors.into());
+    Ok(JobResult { metrics, latency, problems })
 }

@@ -1,6 +1,5 @@
-//! Cold start from a log or a snapshot: writes fill it, every server is killed, the page cache is dropped if that is
-//! permitted, and a command of the user starts the servers again. Measures the time until the first read and the first
-//! write.
+//! Measures a cold start from a log or a snapshot. The job writes data, kills all servers, drops the page cache if permitted, and
+//! runs the user's restart command. It reports the time until the first successful read and write.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -14,30 +13,30 @@ use crate::clock::{Clock, SECOND};
 use crate::load::fault;
 use crate::load::probe;
 use crate::load::record::histogram;
-use crate::load::run::{self, Trouble, Watch};
+use crate::load::run::{self, RunError, RunObserver};
 use crate::plan::Plan;
 
-const PATIENCE: u64 = 300 * SECOND;
+const TIMEOUT: u64 = 300 * SECOND;
 const DEPTH: usize = 32;
 const KEYS: u64 = 10_000;
 
-struct Silent;
+struct NoopObserver;
 
-impl Watch for Silent {
-    fn on_second(&mut self, _plan: &Plan, _done: u64, _tally: &crate::load::record::Tally) {}
+impl RunObserver for NoopObserver {
+    fn on_second(&mut self, _plan: &Plan, _elapsed_secs: u64, _stats: &crate::load::record::Stats) {}
 }
 
-pub fn run(plan: &Plan) -> Result<JobResult, Trouble> {
+pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let command = plan.restart.as_ref().expect("checked with the plan");
-    let fill = Plan { job: None, depth: DEPTH, keys: KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
-    let filled = run::run(&fill, None, &mut Silent)?;
-    let log_bytes: u64 = filled
+    let fill_plan = Plan { job: None, depth: DEPTH, keys: KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
+    let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
+    let log_bytes: u64 = fill_result
         .servers
         .iter()
         .map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes)
         .sum();
     if let Some(command) = &plan.snapshot {
-        fault::shell("--snapshot-cmd", command, None).map_err(Trouble::Local)?;
+        fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::Local)?;
     }
     for &pid in &plan.pids {
         if let Some(pid) = Pid::from_raw(pid as i32) {
@@ -46,16 +45,16 @@ pub fn run(plan: &Plan) -> Result<JobResult, Trouble> {
         }
     }
     std::thread::sleep(Duration::from_millis(500));
-    let cold = fs::write("/proc/sys/vm/drop_caches", "3").is_ok();
+    let is_cache_cold = fs::write("/proc/sys/vm/drop_caches", "3").is_ok();
 
     let clock = Clock::start();
     let mut child = Command::new("sh")
         .args(["-c", command])
-        // This program prints only the result.
+        // Keep the command's output out of the printed result.
         .stdout(Stdio::null())
         .spawn()
-        .map_err(|error| Trouble::Local(format!("--restart-cmd: {error}")))?;
-    let one = |reads: f64| Plan {
+        .map_err(|error| RunError::Local(format!("--restart-cmd: {error}")))?;
+    let probe_plan = |reads: f64| Plan {
         job: None,
         conns: 1,
         depth: 1,
@@ -70,34 +69,34 @@ pub fn run(plan: &Plan) -> Result<JobResult, Trouble> {
         fault: None,
         ..plan.clone()
     };
-    let (mut reads_at, mut writes_at, mut tries) = (0, 0, 0u64);
-    while clock.now() < PATIENCE && (reads_at == 0 || writes_at == 0) {
-        tries += 1;
-        if reads_at == 0 && probe::answers(&one(100.0)) {
-            reads_at = clock.now();
+    let (mut first_read_at, mut first_write_at, mut attempts) = (0, 0, 0u64);
+    while clock.now() < TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
+        attempts += 1;
+        if first_read_at == 0 && probe::is_serving(&probe_plan(100.0)) {
+            first_read_at = clock.now();
         }
-        if writes_at == 0 && probe::answers(&one(0.0)) {
-            writes_at = clock.now();
+        if first_write_at == 0 && probe::is_serving(&probe_plan(0.0)) {
+            first_write_at = clock.now();
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    let ended = child.wait().map_err(|error| Trouble::Local(format!("--restart-cmd: {error}")))?;
-    let mut partial = Vec::new();
-    if !ended.success() {
-        partial.push(format!("--restart-cmd ended with {ended}"));
+    let status = child.wait().map_err(|error| RunError::Local(format!("--restart-cmd: {error}")))?;
+    let mut problems = Vec::new();
+    if !status.success() {
+        problems.push(format!("--restart-cmd ended with {status}"));
     }
-    let mut figures = Map::new();
-    for (name, at) in [("reads_after_ms", reads_at), ("writes_after_ms", writes_at)] {
-        if at == 0 {
-            partial.push(format!("{name}: nothing within {} s", PATIENCE / SECOND));
+    let mut metrics = Map::new();
+    for (name, time) in [("reads_after_ms", first_read_at), ("writes_after_ms", first_write_at)] {
+        if time == 0 {
+            problems.push(format!("{name}: nothing within {} s", TIMEOUT / SECOND));
         } else {
-            figures.insert(name.into(), millis(at));
+            metrics.insert(name.into(), millis(time));
         }
     }
-    figures.insert("written_ops".into(), filled.total.write.ok.into());
-    figures.insert("written_bytes_all_servers".into(), log_bytes.into());
-    figures.insert("cold".into(), Value::Bool(cold));
-    figures.insert("tries".into(), tries.into());
-    figures.insert("errors".into(), filled.total.errors().into());
-    Ok(JobResult { figures, latency: histogram(), partial })
+    metrics.insert("written_ops".into(), fill_result.total.write.ok.into());
+    metrics.insert("written_bytes_all_servers".into(), log_bytes.into());
+    metrics.insert("cold".into(), Value::Bool(is_cache_cold));
+    metrics.insert("tries".into(), attempts.into());
+    metrics.insert("errors".into(), fill_result.total.errors().into());
+    Ok(JobResult { metrics, latency: histogram(), problems })
 }

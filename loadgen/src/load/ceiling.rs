@@ -6,12 +6,12 @@ use std::process::{Child, Command, Stdio};
 
 use serde::Serialize;
 
-use crate::load::run::{self, Trouble, Watch};
+use crate::load::run::{self, RunError, RunObserver};
 use crate::plan::{self, Plan};
-use crate::words::Job;
+use crate::types::Job;
 
-/// A figure above this share of the ceiling is marked.
-pub const SHARE_MAX: f64 = 0.5;
+/// A result above this fraction of the ceiling is marked as client-bound.
+pub const CLIENT_BOUND_FRACTION: f64 = 0.5;
 
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Ceiling {
@@ -22,45 +22,45 @@ pub struct Ceiling {
     pub secs: u64,
 }
 
-/// Killed when it is dropped.
-struct Null(Child);
+/// A null server process, which is killed on drop.
+struct NullServer(Child);
 
-impl Drop for Null {
+impl Drop for NullServer {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-struct Silent;
+struct NoopObserver;
 
-impl Watch for Silent {
-    fn on_second(&mut self, _plan: &Plan, _done: u64, _tally: &crate::load::record::Tally) {}
+impl RunObserver for NoopObserver {
+    fn on_second(&mut self, _plan: &Plan, _elapsed_secs: u64, _stats: &crate::load::record::Stats) {}
 }
 
-/// `None` for jobs: the client does not set their pace.
-pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, Trouble> {
+/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, and for jobs whose rate the client does not determine.
+pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     if secs == 0 || plan.job.is_some_and(|job| job != Job::Create) {
         return Ok(None);
     }
-    let trouble = |what: String| Trouble::Local(format!("the null server: {what}"));
-    let program = std::env::current_exe().map_err(|error| trouble(error.to_string()))?;
+    let local_error = |message: String| RunError::Local(format!("the null server: {message}"));
+    let program = std::env::current_exe().map_err(|error| local_error(error.to_string()))?;
     let child = Command::new(program)
-        .args(["null", "--protocol", plan.target.key(), "--listen", "127.0.0.1:0"])
+        .args(["null", "--protocol", plan.target.name(), "--listen", "127.0.0.1:0"])
         .args(["--value-size", &plan.value_size.to_string()])
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| trouble(error.to_string()))?;
-    let mut null = Null(child);
+        .map_err(|error| local_error(error.to_string()))?;
+    let mut server = NullServer(child);
     let mut line = String::new();
-    BufReader::new(null.0.stdout.take().expect("piped"))
+    BufReader::new(server.0.stdout.take().expect("piped"))
         .read_line(&mut line)
-        .map_err(|error| trouble(error.to_string()))?;
+        .map_err(|error| local_error(error.to_string()))?;
     let address = line.trim().strip_prefix("listening on ").unwrap_or_default();
-    let probe = Plan {
+    let probe_plan = Plan {
         job: None,
-        servers: vec![plan::resolve(address).map_err(trouble)?],
-        pids: vec![null.0.id()],
+        servers: vec![plan::resolve(address).map_err(local_error)?],
+        pids: vec![server.0.id()],
         nodes: Vec::new(),
         fault: None,
         rate: 0.0,
@@ -73,14 +73,14 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, Trouble> {
         secs,
         ..plan.clone()
     };
-    let measured = run::run(&probe, None, &mut Silent)?;
-    let ops = measured.total.ok() * plan.batch as u64;
+    let measurement = run::run(&probe_plan, None, &mut NoopObserver)?;
+    let ops = measurement.total.ok() * plan.batch as u64;
     let per_op = |cpu: u64| cpu as f64 / ops.max(1) as f64;
-    let null_cpu: u64 = measured.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
+    let null_cpu: u64 = measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
     Ok(Some(Ceiling {
-        ops_per_s: ops as f64 / measured.secs,
-        p99_us: measured.total.all().latency.value_at_quantile(0.99) as f64 / 1e3,
-        client_cpu_us_per_op: per_op(measured.client_cpu_us),
+        ops_per_s: ops as f64 / measurement.secs,
+        p99_us: measurement.total.combined().latency.value_at_quantile(0.99) as f64 / 1e3,
+        client_cpu_us_per_op: per_op(measurement.client_cpu_us),
         null_cpu_us_per_op: per_op(null_cpu),
         secs,
     }))

@@ -1,5 +1,5 @@
-//! The event loop of one thread: connections, slots, timeouts. It takes operations from a source, and reports to the
-//! book how they ended. Nothing here allocates per operation.
+//! The event loop of one load thread, which manages connections, request slots and timeouts. It takes operations from a `Source`
+//! and reports their outcomes to the `Recorder`. It does not allocate per operation.
 
 mod link;
 
@@ -10,95 +10,100 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use link::{FREE, Link, Slot, State};
+use link::{FREE_SLOT, Link, Slot, State};
 
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::load::book::Book;
-use crate::load::record::{CODE_HANG_UP, CODE_MALFORMED, CODE_TIMEOUT, CODE_UNANSWERED};
-use crate::load::source::{Next, Source};
-use crate::wire::access::Tls;
-use crate::wire::pipe::{Filled, Pipe};
-use crate::wire::poll::{Poll, Ready};
-use crate::wire::{Done, Driver, Ended, Op, Shape, Verdict};
+use crate::load::record::{CODE_CONNECTION_LOST, CODE_MALFORMED, CODE_TIMEOUT, CODE_UNANSWERED};
+use crate::load::recorder::Recorder;
+use crate::load::source::{NextOp, Source};
+use crate::wire::access::TlsConfig;
+use crate::wire::pipe::{BufferedSocket, FillResult};
+use crate::wire::poll::{Poll, ReadyEvent};
+use crate::wire::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 
 /// The minimum number of slots per connection, so that even a single client can pipeline the creation of its keys.
 const SLOTS_MIN: usize = 64;
-/// A send is late if it comes this long after it could have been made: the client is too slow.
-const LATE: u64 = MILLI;
+/// A send counts as late if it happens more than this long after it became possible. Late sends mean that the client is too slow.
+const LATE_THRESHOLD: u64 = MILLI;
 /// The maximum number of connections that an open loop writes to in one turn. Each costs a system call, and a longer turn would
 /// delay sends. At a high rate each connection gets several operations, and the next turn uses the next connections.
-const ROW: usize = 64;
-const BEAT_AFTER: u64 = 8 * SECOND;
+const CONNS_PER_TURN: usize = 64;
+const HEARTBEAT_INTERVAL: u64 = 8 * SECOND;
 const BACKOFF_MAX: u64 = 100 * MILLI;
-/// How long a refused operation waits before it is tried again.
-const REFUSED_PAUSE: u64 = 10 * MILLI;
+/// The delay before a rejected operation is retried.
+const RETRY_PAUSE: u64 = 10 * MILLI;
 /// How long a run that is stopped waits for outstanding operations.
-const STOP_PATIENCE: u64 = SECOND;
+const STOP_TIMEOUT: u64 = SECOND;
 
-pub struct Settings {
+pub struct EngineSettings {
     pub servers: Vec<SocketAddr>,
-    pub tls: Option<Tls>,
-    /// Connections of this thread; their ids and servers begin at `first`.
+    pub tls: Option<TlsConfig>,
+    /// The number of connections of this thread. They are numbered from `first_conn`, and the number selects the initial server.
     pub conns: usize,
-    pub first: usize,
+    pub first_conn: usize,
     pub depth: usize,
     pub timeout: u64,
     /// Set to end the run early.
     pub stop: Arc<AtomicBool>,
 }
 
-/// A server that refused or failed, and why.
+/// An error, with the server that caused it.
 #[derive(Debug)]
-pub struct Refused {
+pub struct ServerError {
     pub server: SocketAddr,
-    pub why: String,
+    pub reason: String,
 }
 
 pub struct Engine<D> {
     clock: Clock,
     poll: Poll,
-    settings: Settings,
+    settings: EngineSettings,
     links: Vec<Link<D>>,
     /// Outstanding operations allowed for each connection in this phase.
     depth: usize,
     idle: VecDeque<usize>,
     dirty: Vec<usize>,
     outstanding: usize,
-    /// When a slot was free again, after all had been taken.
+    /// The last time at which a slot became free after all slots had been busy.
     unblocked_at: u64,
-    /// Refused operations: when each is tried again, its link, the link's generation, its slot.
-    refused: VecDeque<(u64, usize, u32, u32)>,
+    /// The rejected operations, as (retry time, link index, link generation, slot).
+    retry_queue: VecDeque<(u64, usize, u32, u32)>,
     next_scan: u64,
-    next_retry: u64,
-    ready: Vec<Ready>,
-    done: Vec<Done>,
-    trouble: Option<Refused>,
+    next_reconnect: u64,
+    ready: Vec<ReadyEvent>,
+    completions: Vec<Completion>,
+    last_error: Option<ServerError>,
     wrong_protocol: bool,
     /// Operations that have ended, with any outcome.
-    ended: u64,
-    pub book: Book,
+    finished_ops: u64,
+    pub recorder: Recorder,
 }
 
 impl<D: Driver> Engine<D> {
-    pub fn new(clock: Clock, settings: Settings, shape: &Arc<Shape>, book: Book) -> io::Result<Engine<D>> {
+    pub fn new(
+        clock: Clock,
+        settings: EngineSettings,
+        spec: &Arc<RequestSpec>,
+        recorder: Recorder,
+    ) -> io::Result<Engine<D>> {
         let slots = settings.depth.max(SLOTS_MIN);
         let links = (0..settings.conns)
-            .map(|nth| Link {
-                id: (settings.first + nth) as u32,
-                driver: D::new(shape, slots),
+            .map(|index| Link {
+                id: (settings.first_conn + index) as u32,
+                driver: D::new(spec, slots),
                 pipe: None,
                 state: State::Down { retry_at: 0 },
-                server: (settings.first + nth) % settings.servers.len(),
+                server: (settings.first_conn + index) % settings.servers.len(),
                 generation: 0,
-                slots: vec![FREE; slots],
-                free: (0..slots as u32).rev().collect(),
-                busy: 0,
-                in_idle: false,
-                in_dirty: false,
+                slots: vec![FREE_SLOT; slots],
+                free_slots: (0..slots as u32).rev().collect(),
+                in_flight: 0,
+                is_in_idle_queue: false,
+                is_dirty: false,
                 wants_write: false,
                 backoff: 0,
                 last_send: 0,
-                oldest: 0,
+                oldest_sent_at: 0,
             })
             .collect();
         Ok(Engine {
@@ -111,98 +116,101 @@ impl<D: Driver> Engine<D> {
             dirty: Vec::new(),
             outstanding: 0,
             unblocked_at: 0,
-            refused: VecDeque::new(),
+            retry_queue: VecDeque::new(),
             next_scan: 0,
-            next_retry: 0,
+            next_reconnect: 0,
             ready: Vec::new(),
-            done: Vec::new(),
-            trouble: None,
+            completions: Vec::new(),
+            last_error: None,
             wrong_protocol: false,
-            ended: 0,
-            book,
+            finished_ops: 0,
+            recorder,
         })
     }
 
-    /// Opens every connection; the error says which server refused and why.
-    pub fn connect(&mut self, patience: u64) -> Result<(), Refused> {
-        let deadline = self.clock.now() + patience;
+    /// Opens all connections and waits until they are ready.
+    pub fn connect(&mut self, timeout: u64) -> Result<(), ServerError> {
+        let deadline = self.clock.now() + timeout;
         loop {
             let now = self.clock.now();
-            self.on_time(now);
+            self.run_timers(now);
             if self.links.iter().all(|link| link.state == State::Ready) {
                 return Ok(());
             }
             if self.wrong_protocol || now >= deadline || self.settings.stop.load(Ordering::Relaxed) {
-                return Err(self.trouble.take().unwrap_or_else(|| self.silent_server()));
+                return Err(self.last_error.take().unwrap_or_else(|| self.unresponsive_error()));
             }
             if let Err(error) = self.turn(deadline) {
-                return Err(Refused { server: self.settings.servers[0], why: format!("epoll: {error}") });
+                return Err(ServerError {
+                    server: self.settings.servers[0],
+                    reason: format!("epoll: {error}"),
+                });
             }
         }
     }
 
-    fn silent_server(&self) -> Refused {
+    fn unresponsive_error(&self) -> ServerError {
         let link = self.links.iter().find(|link| link.state != State::Ready).expect("one is not ready");
-        let why = "it accepts connections but does not answer".into();
-        Refused { server: self.settings.servers[link.server], why }
+        let reason = "it accepts connections but does not answer".into();
+        ServerError { server: self.settings.servers[link.server], reason }
     }
 
     /// Sets how many operations each connection may have outstanding.
     pub fn set_depth(&mut self, depth: Option<usize>) {
         self.depth = depth.unwrap_or(SLOTS_MIN.max(self.settings.depth));
-        for at in 0..self.links.len() {
-            self.offer(at);
+        for index in 0..self.links.len() {
+            self.mark_idle(index);
         }
     }
 
-    /// Sends what the source gives until `issue_until`, then waits for answers until `give_up_at`.
-    pub fn drive<S: Source>(&mut self, source: &mut S, issue_until: u64, give_up_at: u64) -> io::Result<()> {
-        let (mut dry, mut give_up_at) = (false, give_up_at);
+    /// Sends operations from `source` until `issue_until`, then waits for responses until `give_up_at`.
+    pub fn run<S: Source>(&mut self, source: &mut S, issue_until: u64, give_up_at: u64) -> io::Result<()> {
+        let (mut is_exhausted, mut give_up_at) = (false, give_up_at);
         loop {
             let now = self.clock.now();
-            self.on_time(now);
-            if !dry && self.settings.stop.load(Ordering::Relaxed) {
-                (dry, give_up_at) = (true, give_up_at.min(now + STOP_PATIENCE));
+            self.run_timers(now);
+            if !is_exhausted && self.settings.stop.load(Ordering::Relaxed) {
+                (is_exhausted, give_up_at) = (true, give_up_at.min(now + STOP_TIMEOUT));
             }
-            let mut wake = issue_until;
-            if !dry {
-                dry = now >= issue_until;
+            let mut wake_at = issue_until;
+            if !is_exhausted {
+                is_exhausted = now >= issue_until;
                 match self.issue(source, now) {
-                    Next::Dry => dry = true,
-                    Next::At(at) => wake = wake.min(at),
-                    Next::Op(..) => {}
+                    NextOp::Exhausted => is_exhausted = true,
+                    NextOp::WaitUntil(time) => wake_at = wake_at.min(time),
+                    NextOp::Op(..) => {}
                 }
             }
-            if (dry && self.outstanding == 0) || now >= give_up_at {
+            if (is_exhausted && self.outstanding == 0) || now >= give_up_at {
                 return Ok(());
             }
-            self.wait(if dry { give_up_at } else { wake.min(give_up_at) })?;
+            self.wait(if is_exhausted { give_up_at } else { wake_at.min(give_up_at) })?;
             let mut ready = std::mem::take(&mut self.ready);
             for event in ready.drain(..) {
                 if let Some(now) = self.on_ready(event)
-                    && !S::OPEN
-                    && !dry
+                    && !S::IS_OPEN_LOOP
+                    && !is_exhausted
                 {
                     // A closed loop sends the next operation before it handles other connections.
-                    dry = matches!(self.issue(source, now), Next::Dry);
+                    is_exhausted = matches!(self.issue(source, now), NextOp::Exhausted);
                 }
             }
             self.ready = ready;
         }
     }
 
-    /// Gives up outstanding operations. They count with their age.
+    /// Fails all outstanding operations and records their age as their latency.
     pub fn abandon(&mut self) {
         let now = self.clock.now();
-        for at in 0..self.links.len() {
-            if self.links[at].busy > 0 {
-                self.lose(at, now, CODE_UNANSWERED);
+        for index in 0..self.links.len() {
+            if self.links[index].in_flight > 0 {
+                self.on_disconnect(index, now, CODE_UNANSWERED);
             }
         }
     }
 
-    fn turn(&mut self, until: u64) -> io::Result<()> {
-        self.wait(until)?;
+    fn turn(&mut self, deadline: u64) -> io::Result<()> {
+        self.wait(deadline)?;
         let mut ready = std::mem::take(&mut self.ready);
         for event in ready.drain(..) {
             self.on_ready(event);
@@ -211,32 +219,42 @@ impl<D: Driver> Engine<D> {
         Ok(())
     }
 
-    fn wait(&mut self, until: u64) -> io::Result<()> {
-        let again = self.refused.front().map_or(u64::MAX, |(at, ..)| *at);
-        let until = until.min(self.next_scan).min(self.next_retry).min(self.book.next_tick()).min(again);
-        let timeout = until.saturating_sub(self.clock.now());
+    fn wait(&mut self, deadline: u64) -> io::Result<()> {
+        let next_resend = self.retry_queue.front().map_or(u64::MAX, |(time, ..)| *time);
+        let deadline = deadline
+            .min(self.next_scan)
+            .min(self.next_reconnect)
+            .min(self.recorder.next_tick())
+            .min(next_resend);
+        let timeout = deadline.saturating_sub(self.clock.now());
         self.poll.wait(Some(timeout), &mut self.ready)
     }
 
-    /// Sends operations while slots are free. `Op`: every slot is taken.
-    fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> Next {
-        let mut last = Next::Op(FREE.op, 0);
-        let (mut nth, mut reached) = (0, 0);
-        while let Some(&at) = self.idle.get(nth) {
-            let link = &mut self.links[at];
-            if link.state != State::Ready || link.busy >= self.depth {
-                link.in_idle = false;
-                self.idle.remove(nth);
-                nth = if nth < self.idle.len() { nth } else { 0 };
+    /// Sends operations while slots are free. Returns `NextOp::Op` if all slots are busy, otherwise the last result of `source`.
+    fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> NextOp {
+        let mut last = NextOp::Op(FREE_SLOT.op, 0);
+        let (mut position, mut used_links) = (0, 0);
+        while let Some(&index) = self.idle.get(position) {
+            let link = &mut self.links[index];
+            if link.state != State::Ready || link.in_flight >= self.depth {
+                link.is_in_idle_queue = false;
+                self.idle.remove(position);
+                position = if position < self.idle.len() { position } else { 0 };
                 continue;
             }
             match source.next(now) {
-                Next::Op(op, intended) => {
-                    self.send(at, op, intended, now, S::OPEN.then(|| source.due(intended)));
-                    if S::OPEN {
-                        nth += 1;
-                        reached = reached.max(nth);
-                        nth = if nth < self.idle.len().min(ROW) { nth } else { 0 };
+                NextOp::Op(op, intended_at) => {
+                    self.send(
+                        index,
+                        op,
+                        intended_at,
+                        now,
+                        S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)),
+                    );
+                    if S::IS_OPEN_LOOP {
+                        position += 1;
+                        used_links = used_links.max(position);
+                        position = if position < self.idle.len().min(CONNS_PER_TURN) { position } else { 0 };
                     }
                 }
                 other => {
@@ -245,309 +263,321 @@ impl<D: Driver> Engine<D> {
                 }
             }
         }
-        self.idle.rotate_left(reached.min(self.idle.len()));
-        while let Some(at) = self.dirty.pop() {
-            self.links[at].in_dirty = false;
-            self.flush(at, now);
+        self.idle.rotate_left(used_links.min(self.idle.len()));
+        while let Some(index) = self.dirty.pop() {
+            self.links[index].is_dirty = false;
+            self.flush(index, now);
         }
         last
     }
 
-    /// `due`: in an open loop, when the operation should have been sent.
-    fn send(&mut self, at: usize, op: Op, intended: u64, now: u64, due: Option<u64>) {
-        let link = &mut self.links[at];
+    /// Queues an operation on a link. In an open loop, `due_at` is the time at which it should have been sent.
+    fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
+        let link = &mut self.links[index];
         let pipe = link.pipe.as_mut().expect("a ready link has a pipe");
-        let tag = link.free.pop().expect("fewer busy than slots");
-        link.slots[tag as usize] = Slot { op, intended, sent: now, asked: now, busy: true };
-        if link.busy == 0 {
-            link.oldest = now;
+        let tag = link.free_slots.pop().expect("fewer busy than slots");
+        link.slots[tag as usize] = Slot { op, intended_at, sent_at: now, last_sent_at: now, busy: true };
+        if link.in_flight == 0 {
+            link.oldest_sent_at = now;
         }
-        link.busy += 1;
+        link.in_flight += 1;
         link.last_send = now;
         self.outstanding += 1;
         link.driver.encode(&op, tag, &mut pipe.out);
-        if !link.in_dirty {
-            link.in_dirty = true;
-            self.dirty.push(at);
+        if !link.is_dirty {
+            link.is_dirty = true;
+            self.dirty.push(index);
         }
-        let blocked = due.is_some_and(|due| self.unblocked_at > due);
-        let late = due.is_some_and(|due| now.saturating_sub(due.max(self.unblocked_at)) > LATE);
-        self.book.on_send(intended, blocked, late);
+        let blocked = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
+        let late =
+            due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
+        self.recorder.on_send(intended_at, blocked, late);
     }
 
-    fn flush(&mut self, at: usize, now: u64) {
-        let link = &mut self.links[at];
+    fn flush(&mut self, index: usize, now: u64) {
+        let link = &mut self.links[index];
         let Some(pipe) = link.pipe.as_mut() else { return };
-        let sent = match pipe.flush() {
-            Ok(sent) => sent,
-            Err(error) => return self.complain(at, now, CODE_HANG_UP, error.to_string()),
+        let is_flushed = match pipe.flush() {
+            Ok(is_flushed) => is_flushed,
+            Err(error) => return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
         };
-        if sent == link.wants_write {
-            link.wants_write = !sent;
-            let token = token(at, link.generation);
-            if let Err(error) = self.poll.modify(pipe.socket(), token, !sent) {
-                self.complain(at, now, CODE_HANG_UP, error.to_string());
+        if is_flushed == link.wants_write {
+            link.wants_write = !is_flushed;
+            let token = poll_token(index, link.generation);
+            if let Err(error) = self.poll.modify(pipe.socket(), token, !is_flushed) {
+                self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
             }
         }
     }
 
-    /// Returns the time of the read if operations may have ended.
-    fn on_ready(&mut self, event: Ready) -> Option<u64> {
-        let at = event.token & 0xffff_ffff;
-        if self.links[at].generation as usize != event.token >> 32 || self.links[at].pipe.is_none() {
+    /// Handles a poll event. Returns the time of the read if operations may have finished.
+    fn on_ready(&mut self, event: ReadyEvent) -> Option<u64> {
+        let index = event.token & 0xffff_ffff;
+        if self.links[index].generation as usize != event.token >> 32 || self.links[index].pipe.is_none() {
             return None;
         }
-        if matches!(self.links[at].state, State::Connecting { .. }) {
-            self.greet(at);
+        if matches!(self.links[index].state, State::Connecting { .. }) {
+            self.start_handshake(index);
             return None;
         }
-        if event.writable && self.links[at].wants_write {
+        if event.writable && self.links[index].wants_write {
             let now = self.clock.now();
-            self.flush(at, now);
+            self.flush(index, now);
         }
-        if event.readable { self.receive(at) } else { None }
+        if event.readable { self.receive(index) } else { None }
     }
 
-    fn greet(&mut self, at: usize) {
+    fn start_handshake(&mut self, index: usize) {
         let now = self.clock.now();
-        let link = &mut self.links[at];
+        let link = &mut self.links[index];
         let pipe = link.pipe.as_mut().expect("a connecting link has a pipe");
-        if let Err(error) = pipe.connected() {
-            return self.complain(at, now, CODE_HANG_UP, error.to_string());
+        if let Err(error) = pipe.check_connected() {
+            return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
         }
-        link.driver.hello(&mut pipe.out);
-        link.state = State::Greeting { since: now };
-        link.wants_write = true; // Its socket is registered for writing; `flush` changes that.
-        self.flush(at, now);
-        self.note_ready(at);
+        link.driver.handshake(&mut pipe.out);
+        link.state = State::Handshaking { since: now };
+        link.wants_write = true; // `reconnect` registered the socket for writability. `flush` updates the registration.
+        self.flush(index, now);
+        self.check_ready(index);
     }
 
-    /// Some protocols are ready without an answer.
-    fn note_ready(&mut self, at: usize) {
-        let link = &mut self.links[at];
-        if matches!(link.state, State::Greeting { .. }) && link.driver.ready() {
+    /// Marks the link as ready once its driver is. Some protocols are ready without a handshake response.
+    fn check_ready(&mut self, index: usize) {
+        let link = &mut self.links[index];
+        if matches!(link.state, State::Handshaking { .. }) && link.driver.is_ready() {
             link.state = State::Ready;
             link.backoff = 0;
             link.last_send = self.clock.now();
-            self.offer(at);
+            self.mark_idle(index);
         }
     }
 
-    fn receive(&mut self, at: usize) -> Option<u64> {
-        let link = &mut self.links[at];
+    fn receive(&mut self, index: usize) -> Option<u64> {
+        let link = &mut self.links[index];
         let pipe = link.pipe.as_mut()?;
-        let filled = pipe.fill();
+        let read_result = pipe.fill();
         let now = self.clock.now();
-        match filled {
-            Ok(Filled::Some) => {}
-            Ok(Filled::Nothing) => return None,
-            Ok(Filled::Closed) => {
-                self.complain(at, now, CODE_HANG_UP, "the server closed the connection".into());
+        match read_result {
+            Ok(FillResult::Data) => {}
+            Ok(FillResult::WouldBlock) => return None,
+            Ok(FillResult::Closed) => {
+                self.fail_link(index, now, CODE_CONNECTION_LOST, "the server closed the connection".into());
                 return Some(now);
             }
             Err(error) => {
                 // An untrusted certificate will still be untrusted at the next attempt.
-                let refused = error.kind() == io::ErrorKind::Other;
-                self.wrong_protocol |= refused && link.is_first_greeting();
-                self.complain(at, now, CODE_HANG_UP, error.to_string());
+                let is_tls_error = error.kind() == io::ErrorKind::Other;
+                self.wrong_protocol |= is_tls_error && link.is_first_handshake();
+                self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
                 return Some(now);
             }
         }
-        let (input, out) = pipe.both();
-        match link.driver.decode(input, out, &mut self.done) {
-            Ok(taken) => pipe.consume(taken),
-            Err(malformed) => {
-                self.wrong_protocol |= link.is_first_greeting();
-                self.done.clear();
-                self.complain(at, now, CODE_MALFORMED, malformed.0);
+        let (input, out) = pipe.buffers();
+        match link.driver.decode(input, out, &mut self.completions) {
+            Ok(consumed) => pipe.consume(consumed),
+            Err(error) => {
+                self.wrong_protocol |= link.is_first_handshake();
+                self.completions.clear();
+                self.fail_link(index, now, CODE_MALFORMED, error.0);
                 return Some(now);
             }
         }
-        let answers = pipe.has_output() && !link.wants_write;
-        let mut done = std::mem::take(&mut self.done);
-        for end in done.drain(..) {
-            self.finish(at, end, now);
+        let needs_flush = pipe.has_output() && !link.wants_write;
+        let mut completions = std::mem::take(&mut self.completions);
+        for completion in completions.drain(..) {
+            self.finish(index, completion, now);
         }
-        self.done = done;
-        if answers {
-            self.flush(at, now);
+        self.completions = completions;
+        if needs_flush {
+            self.flush(index, now);
         }
-        self.note_ready(at);
-        self.offer(at);
+        self.check_ready(index);
+        self.mark_idle(index);
         Some(now)
     }
 
-    fn finish(&mut self, at: usize, end: Done, now: u64) {
-        let link = &mut self.links[at];
-        let slot = &mut link.slots[end.tag as usize];
+    fn finish(&mut self, index: usize, completion: Completion, now: u64) {
+        let link = &mut self.links[index];
+        let slot = &mut link.slots[completion.tag as usize];
         if !slot.busy {
             return;
         }
-        if let Verdict::Later(code) = end.verdict {
-            self.book.on_refusal(slot.intended);
-            self.refused.push_back((now + REFUSED_PAUSE, at, link.generation, end.tag));
+        if let Verdict::Retry(code) = completion.verdict {
+            self.recorder.on_rejection(slot.intended_at);
+            self.retry_queue.push_back((now + RETRY_PAUSE, index, link.generation, completion.tag));
             let server = self.settings.servers[link.server];
-            self.trouble.get_or_insert_with(|| Refused { server, why: format!("it refuses with {code}") });
+            self.last_error
+                .get_or_insert_with(|| ServerError { server, reason: format!("it refuses with {code}") });
             return;
         }
         slot.busy = false;
-        self.ended += 1;
-        link.busy -= 1;
-        link.free.push(end.tag);
+        self.finished_ops += 1;
+        link.in_flight -= 1;
+        link.free_slots.push(completion.tag);
         self.outstanding -= 1;
-        self.book.on_end(&Ended {
+        self.recorder.on_end(&FinishedOp {
             client: link.id,
             op: slot.op,
-            intended: slot.intended,
-            sent: slot.sent,
-            now,
-            verdict: end.verdict,
-            revision: end.revision,
-            stamp: end.stamp,
+            intended_at: slot.intended_at,
+            sent_at: slot.sent_at,
+            finished_at: now,
+            verdict: completion.verdict,
+            revision: completion.revision,
+            stamp: completion.stamp,
         });
     }
 
-    /// Puts a link with a free slot into the queue of those that can send.
-    fn offer(&mut self, at: usize) {
-        let link = &mut self.links[at];
-        if link.state == State::Ready && link.busy < self.depth && !link.in_idle {
+    /// Adds a link to the `idle` queue if it is ready and has a free slot.
+    fn mark_idle(&mut self, index: usize) {
+        let link = &mut self.links[index];
+        if link.state == State::Ready && link.in_flight < self.depth && !link.is_in_idle_queue {
             if self.idle.is_empty() {
                 self.unblocked_at = self.clock.now();
             }
-            link.in_idle = true;
-            self.idle.push_back(at);
+            link.is_in_idle_queue = true;
+            self.idle.push_back(index);
         }
     }
 
-    fn complain(&mut self, at: usize, now: u64, code: i32, why: String) {
-        self.trouble = Some(Refused { server: self.settings.servers[self.links[at].server], why });
-        self.lose(at, now, code);
+    fn fail_link(&mut self, index: usize, now: u64, code: i32, reason: String) {
+        self.last_error =
+            Some(ServerError { server: self.settings.servers[self.links[index].server], reason });
+        self.on_disconnect(index, now, code);
     }
 
-    /// Handles a lost connection: its outstanding operations have an unknown outcome, and the next server is tried.
-    fn lose(&mut self, at: usize, now: u64, code: i32) {
-        for tag in 0..self.links[at].slots.len() {
-            if self.links[at].slots[tag].busy {
-                let end = Done { tag: tag as u32, verdict: Verdict::Unknown(code), revision: 0, stamp: 0 };
-                self.finish(at, end, now);
+    /// Finishes the link's outstanding operations with an unknown outcome, and schedules a reconnect to the next server.
+    fn on_disconnect(&mut self, index: usize, now: u64, code: i32) {
+        for tag in 0..self.links[index].slots.len() {
+            if self.links[index].slots[tag].busy {
+                let completion =
+                    Completion { tag: tag as u32, verdict: Verdict::Unknown(code), revision: 0, stamp: 0 };
+                self.finish(index, completion, now);
             }
         }
-        self.book.on_loss();
-        let link = &mut self.links[at];
+        self.recorder.on_disconnect();
+        let link = &mut self.links[index];
         if let Some(pipe) = link.pipe.take() {
-            self.book.on_bytes(pipe.bytes_in, pipe.bytes_out);
+            self.recorder.on_bytes(pipe.bytes_in, pipe.bytes_out);
         }
         link.state = State::Down { retry_at: now + link.backoff };
         link.backoff = (link.backoff * 2).clamp(MILLI, BACKOFF_MAX);
         link.server = (link.server + 1) % self.settings.servers.len();
-        self.next_retry = self.next_retry.min(now);
+        self.next_reconnect = self.next_reconnect.min(now);
     }
 
-    fn on_time(&mut self, now: u64) {
-        if now >= self.book.next_tick() {
+    fn run_timers(&mut self, now: u64) {
+        if now >= self.recorder.next_tick() {
             for link in &mut self.links {
                 if let Some(pipe) = &mut link.pipe {
-                    self.book.on_bytes(pipe.bytes_in, pipe.bytes_out);
+                    self.recorder.on_bytes(pipe.bytes_in, pipe.bytes_out);
                     pipe.bytes_in = 0;
                     pipe.bytes_out = 0;
                 }
             }
-            self.book.tick(now);
+            self.recorder.tick(now);
         }
-        if now >= self.next_retry {
-            self.retry(now);
+        if now >= self.next_reconnect {
+            self.reconnect(now);
         }
-        self.ask_again(now);
+        self.resend_rejected(now);
         if now >= self.next_scan {
             self.next_scan = now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
-            self.scan(now);
+            self.check_timeouts(now);
         }
     }
 
-    /// Sends refused operations again on the same connection, if it still exists.
-    fn ask_again(&mut self, now: u64) {
-        while let Some(&(due, at, generation, tag)) = self.refused.front()
-            && due <= now
+    /// Resends the rejected operations that are due, each on its original connection if that still exists.
+    fn resend_rejected(&mut self, now: u64) {
+        while let Some(&(due_at, index, generation, tag)) = self.retry_queue.front()
+            && due_at <= now
         {
-            self.refused.pop_front();
-            let link = &mut self.links[at];
+            self.retry_queue.pop_front();
+            let link = &mut self.links[index];
             let slot = &mut link.slots[tag as usize];
             if link.generation != generation || link.state != State::Ready || !slot.busy {
                 continue;
             }
             let Some(pipe) = link.pipe.as_mut() else { continue };
-            (slot.asked, link.last_send) = (now, now);
+            (slot.last_sent_at, link.last_send) = (now, now);
             link.driver.encode(&slot.op, tag, &mut pipe.out);
-            self.flush(at, now);
+            self.flush(index, now);
         }
     }
 
-    fn retry(&mut self, now: u64) {
-        self.next_retry = u64::MAX;
-        for at in 0..self.links.len() {
-            let link = &mut self.links[at];
+    fn reconnect(&mut self, now: u64) {
+        self.next_reconnect = u64::MAX;
+        for index in 0..self.links.len() {
+            let link = &mut self.links[index];
             let State::Down { retry_at } = link.state else { continue };
             if retry_at > now {
-                self.next_retry = self.next_retry.min(retry_at);
+                self.next_reconnect = self.next_reconnect.min(retry_at);
                 continue;
             }
             link.generation = link.generation.wrapping_add(1);
             let tls = self.settings.tls.as_ref();
             let server = self.settings.servers[link.server];
-            let pipe = if D::DATAGRAMS { Pipe::datagrams(server) } else { Pipe::connect(server, tls) };
-            let opened = pipe.and_then(|pipe| {
-                self.poll.add(pipe.socket(), token(at, link.generation), true)?;
+            let pipe = if D::USES_DATAGRAMS {
+                BufferedSocket::connect_udp(server)
+            } else {
+                BufferedSocket::connect(server, tls)
+            };
+            let result = pipe.and_then(|pipe| {
+                self.poll.add(pipe.socket(), poll_token(index, link.generation), true)?;
                 Ok(pipe)
             });
-            match opened {
+            match result {
                 Ok(pipe) => {
                     link.pipe = Some(pipe);
                     link.state = State::Connecting { since: now };
                 }
-                Err(error) => self.complain(at, now, CODE_HANG_UP, error.to_string()),
+                Err(error) => self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
             }
         }
     }
 
-    fn scan(&mut self, now: u64) {
+    fn check_timeouts(&mut self, now: u64) {
         let timeout = self.settings.timeout;
-        for at in 0..self.links.len() {
-            let link = &mut self.links[at];
+        for index in 0..self.links.len() {
+            let link = &mut self.links[index];
             let overdue = match link.state {
                 State::Down { .. } => false,
-                State::Connecting { since } | State::Greeting { since } => now - since > timeout,
+                State::Connecting { since } | State::Handshaking { since } => now - since > timeout,
                 State::Ready => link.is_overdue(now, timeout),
             };
             if overdue {
-                self.complain(at, now, CODE_TIMEOUT, format!("no answer within {} ms", timeout / MILLI));
-            } else if link.state == State::Ready && link.busy == 0 && now - link.last_send > BEAT_AFTER {
+                self.fail_link(index, now, CODE_TIMEOUT, format!("no answer within {} ms", timeout / MILLI));
+            } else if link.state == State::Ready
+                && link.in_flight == 0
+                && now - link.last_send > HEARTBEAT_INTERVAL
+            {
                 link.last_send = now;
                 if let Some(pipe) = link.pipe.as_mut() {
-                    link.driver.beat(&mut pipe.out);
+                    link.driver.heartbeat(&mut pipe.out);
                 }
-                self.flush(at, now);
+                self.flush(index, now);
             }
         }
     }
 
     /// The last failure of a connection.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.as_ref().map(Refused::to_string)
+    pub fn last_error(&self) -> Option<String> {
+        self.last_error.as_ref().map(ServerError::to_string)
     }
 
-    pub fn ended(&self) -> u64 {
-        self.ended
+    pub fn finished_ops(&self) -> u64 {
+        self.finished_ops
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.server, self.why)
+        write!(f, "{}: {}", self.server, self.reason)
     }
 }
 
-fn token(at: usize, generation: u32) -> usize {
-    at | (generation as usize) << 32
+/// Builds the poll token of a link. The generation in the upper 32 bits identifies stale events from an earlier socket.
+fn poll_token(index: usize, generation: u32) -> usize {
+    index | (generation as usize) << 32
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Faults of the leader or of all servers: SIGKILL or SIGSTOP at a second of the window, or a command of the user.
+//! Fault injection. At a given time in the window, it kills, pauses or restarts servers, or runs a user-supplied command.
 
 use std::process::{Command, Stdio};
 use std::thread;
@@ -7,86 +7,85 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
-use crate::cluster::leader::{Node, leader};
+use crate::cluster::leader::{Node, find_leader};
 use crate::load::probe;
 use crate::plan::{Fault, Plan};
-use crate::wire::{Kind, Op};
-use crate::words::{Harm, ReadMode};
+use crate::types::{FaultKind, ReadMode};
+use crate::wire::{Op, OpKind};
 
-/// How long a restarted server may take.
-const RETURN: Duration = Duration::from_secs(60);
+/// How long to wait for a restarted server to serve requests.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The injected fault and its timing.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Done {
+pub struct FaultReport {
     pub what: String,
     pub node: Option<u64>,
-    /// From the beginning of the window.
+    /// The time of the injection, in seconds since the start of the window.
     pub at_s: f64,
-    /// How long the fault took: the run of a command, a pause.
+    /// The duration of the injection, such as the run time of the command or the length of the pause.
     pub took_ms: f64,
-    /// From the first fault until all servers were back; `None`: not measured.
+    /// The time from the first fault until all servers were serving again, or `None` if no server was restarted.
     pub whole_after_ms: Option<f64>,
-    /// From the restart of a follower that was away until it had caught up.
+    /// The time from the restart of a killed follower until it had caught up.
     pub in_sync_ms: Option<f64>,
 }
 
-/// Injects the fault now, and returns what was done. Before this returns, a pause has ended and servers that were to
-/// restart are back.
-pub fn act(fault: &Fault, plan: &Plan, at_s: f64) -> Result<Done, String> {
-    let began = Instant::now();
-    let mut done = harm(fault, plan)?;
-    (done.at_s, done.took_ms) = (at_s, began.elapsed().as_secs_f64() * 1e3);
-    Ok(done)
+/// Injects the fault and returns a report. Blocks until a paused server has resumed and all restarted servers are serving.
+pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport, String> {
+    let start = Instant::now();
+    let mut report = apply_fault(fault, plan)?;
+    (report.at_s, report.took_ms) = (at_s, start.elapsed().as_secs_f64() * 1e3);
+    Ok(report)
 }
 
-fn harm(fault: &Fault, plan: &Plan) -> Result<Done, String> {
-    let mut done = Done { what: "command".into(), ..Done::default() };
+fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport, String> {
+    let mut report = FaultReport { what: "command".into(), ..FaultReport::default() };
     if let Some(command) = &fault.command {
-        shell("--fault-cmd", command, None)?;
-        return Ok(done);
+        run_shell("--fault-cmd", command, None)?;
+        return Ok(report);
     }
-    let harm = fault.harm.expect("a fault is a harm or a command");
-    done.what = format!("{harm:?}").to_lowercase();
-    let leader = leader(plan.target, &plan.nodes, &plan.access)?;
+    let fault_kind = fault.harm.expect("a fault is a harm or a command");
+    report.what = format!("{fault_kind:?}").to_lowercase();
+    let leader = find_leader(plan.target, &plan.nodes, &plan.access)?;
     let followers = plan.nodes.iter().filter(|node| node.id != leader.id);
-    let began = Instant::now();
-    match harm {
-        Harm::Kill => signal(&leader, Signal::KILL)?,
-        Harm::Pause => {
-            signal(&leader, Signal::STOP)?;
+    let start = Instant::now();
+    match fault_kind {
+        FaultKind::Kill => send_signal(&leader, Signal::KILL)?,
+        FaultKind::Pause => {
+            send_signal(&leader, Signal::STOP)?;
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
-            signal(&leader, Signal::CONT)?;
+            send_signal(&leader, Signal::CONT)?;
         }
-        Harm::Roll => {
+        FaultKind::Roll => {
             for node in followers.chain([&leader]) {
-                signal(node, Signal::TERM)?;
-                come_back(plan, node)?;
+                send_signal(node, Signal::TERM)?;
+                restart_node(plan, node)?;
             }
         }
-        Harm::Each => {
+        FaultKind::Each => {
             for node in followers.chain([&leader]) {
-                signal(node, Signal::KILL)?;
-                come_back(plan, node)?;
+                send_signal(node, Signal::KILL)?;
+                restart_node(plan, node)?;
             }
         }
-        Harm::Away => {
+        FaultKind::Away => {
             let node = followers.into_iter().next().ok_or("there is no follower")?;
-            signal(node, Signal::KILL)?;
+            send_signal(node, Signal::KILL)?;
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
-            done.in_sync_ms = Some(catch_up(plan, node)?);
-            done.node = Some(node.id);
+            report.in_sync_ms = Some(measure_catch_up(plan, node)?);
+            report.node = Some(node.id);
         }
     }
-    if harm.needs_restart() {
-        done.whole_after_ms = Some(began.elapsed().as_secs_f64() * 1e3);
+    if fault_kind.needs_restart() {
+        report.whole_after_ms = Some(start.elapsed().as_secs_f64() * 1e3);
     }
-    done.node = done.node.or((!harm.needs_restart()).then_some(leader.id));
-    Ok(done)
+    report.node = report.node.or((!fault_kind.needs_restart()).then_some(leader.id));
+    Ok(report)
 }
 
-/// `node`: the node that the command is about, in `$LOADGEN_NODE`.
-pub fn shell(flag: &str, command: &str, node: Option<u64>) -> Result<(), String> {
+/// Runs a shell command with `$LOADGEN_NODE` set to `node`. `flag` identifies the command in error messages.
+pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<(), String> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdout(Stdio::null());
     if let Some(node) = node {
@@ -99,56 +98,56 @@ pub fn shell(flag: &str, command: &str, node: Option<u64>) -> Result<(), String>
     }
 }
 
-fn signal(node: &Node, signal: Signal) -> Result<(), String> {
+fn send_signal(node: &Node, signal: Signal) -> Result<(), String> {
     let pid = Pid::from_raw(node.pid as i32).ok_or("a pid of 0")?;
     kill_process(pid, signal).map_err(|error| format!("pid {}: {error}", node.pid))
 }
 
-/// Restarts a node when its process has ended, and waits until it answers.
-fn come_back(plan: &Plan, node: &Node) -> Result<(), String> {
+/// Waits for a node's process to exit, restarts the node, and waits until it serves reads.
+fn restart_node(plan: &Plan, node: &Node) -> Result<(), String> {
     let command = plan.restart.as_deref().ok_or("--restart-cmd is missing")?;
-    let until = Instant::now() + RETURN;
-    // A zombie only waits for its parent: its ports and files are free.
-    let is_there = || {
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    // A zombie counts as exited, because it has released its ports and files.
+    let is_running = || {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.pid)).unwrap_or_default();
         !stat.is_empty() && !stat.contains(") Z ")
     };
-    while is_there() && Instant::now() < until {
+    while is_running() && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }
-    shell("--restart-cmd", command, Some(node.id))?;
-    while Instant::now() < until {
-        if probe::answers(&probe::probe(plan, node.address, ReadMode::Local)) {
+    run_shell("--restart-cmd", command, Some(node.id))?;
+    while Instant::now() < deadline {
+        if probe::is_serving(&probe::probe_plan(plan, node.address, ReadMode::Local)) {
             return Ok(());
         }
         thread::sleep(Duration::from_millis(20));
     }
-    Err(format!("node {} does not answer within {} s", node.id, RETURN.as_secs()))
+    Err(format!("node {} does not answer within {} s", node.id, RESTART_TIMEOUT.as_secs()))
 }
 
-/// Restarts a node, writes a key to another one, and waits until the node has that key. Returns the milliseconds since
-/// its start.
-fn catch_up(plan: &Plan, node: &Node) -> Result<f64, String> {
+/// Writes a marker key through another node, restarts `node`, and waits until `node` has the key. Returns the elapsed
+/// milliseconds.
+fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64, String> {
     let command = plan.restart.clone().ok_or("--restart-cmd is missing")?;
     let other = plan.nodes.iter().find(|other| other.id != node.id).ok_or("there is one server only")?;
-    let began = Instant::now();
+    let start = Instant::now();
     // A value that no earlier run can have written.
     let stamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_nanos() as u64);
-    let mark = Op { kind: Kind::Write, key: plan.keys, stamp };
-    let elsewhere = probe::probe(plan, other.address, ReadMode::Local);
-    probe::ask_one(&elsewhere, Op { kind: Kind::Create, ..mark });
-    probe::ask_one(&elsewhere, mark)
+    let marker = Op { kind: OpKind::Write, key: plan.keys, stamp };
+    let other_plan = probe::probe_plan(plan, other.address, ReadMode::Local);
+    probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
+    probe::run_op(&other_plan, marker)
         .ok_or("cannot write the key that is used to check whether a node has caught up")?;
     let id = node.id;
-    let started = thread::spawn(move || shell("--restart-cmd", &command, Some(id)));
-    let here = probe::probe(plan, node.address, ReadMode::Local);
-    let look = Op { kind: Kind::Read, ..mark };
-    while began.elapsed() < RETURN {
-        if probe::ask_one(&here, look) == Some(mark.stamp) {
-            started.join().map_err(|_| "the thread of --restart-cmd died")??;
-            return Ok(began.elapsed().as_secs_f64() * 1e3);
+    let restart_thread = thread::spawn(move || run_shell("--restart-cmd", &command, Some(id)));
+    let node_plan = probe::probe_plan(plan, node.address, ReadMode::Local);
+    let read_marker = Op { kind: OpKind::Read, ..marker };
+    while start.elapsed() < RESTART_TIMEOUT {
+        if probe::run_op(&node_plan, read_marker) == Some(marker.stamp) {
+            restart_thread.join().map_err(|_| "the thread of --restart-cmd died")??;
+            return Ok(start.elapsed().as_secs_f64() * 1e3);
         }
         thread::sleep(Duration::from_millis(5));
     }
-    Err(format!("node {} has not caught up within {} s", node.id, RETURN.as_secs()))
+    Err(format!("node {} has not caught up within {} s", node.id, RESTART_TIMEOUT.as_secs()))
 }

@@ -1,17 +1,17 @@
-//! One run: threads that connect, send and count, and the figures computed from their measurements.
+//! Executes one run. Worker threads generate the load, and their measurements are merged into the result.
 
-pub mod audience;
-pub mod book;
+pub mod aggregator;
 pub mod ceiling;
-pub mod crowd;
 pub mod engine;
 pub mod fault;
-pub mod fold;
 pub mod packed;
-pub mod part;
+pub mod pool;
 pub mod probe;
 pub mod progress;
 pub mod record;
+pub mod recorder;
 pub mod run;
 pub mod source;
+pub mod subprocess;
+pub mod watchers;
 pub mod worker;

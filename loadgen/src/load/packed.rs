@@ -1,20 +1,20 @@
-//! A second's histograms in serialized form: a long run has thousands of seconds.
+//! The histograms of one second, serialized to save memory because a long run has thousands of seconds.
 
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Serializer, V2Serializer};
 
-use crate::load::record::Tally;
+use crate::load::record::Stats;
 
 #[derive(Clone, Debug, Default)]
-pub struct Packed {
+pub struct PackedHistograms {
     pub read: Vec<u8>,
     pub read_service: Vec<u8>,
     pub write: Vec<u8>,
     pub write_service: Vec<u8>,
 }
 
-impl Packed {
-    pub fn of(tally: &Tally) -> Packed {
+impl PackedHistograms {
+    pub fn from_stats(stats: &Stats) -> PackedHistograms {
         let pack = |histogram: &Histogram<u64>| {
             let mut bytes = Vec::new();
             if !histogram.is_empty() {
@@ -22,11 +22,11 @@ impl Packed {
             }
             bytes
         };
-        Packed {
-            read: pack(&tally.read.latency),
-            read_service: pack(&tally.read.service),
-            write: pack(&tally.write.latency),
-            write_service: pack(&tally.write.service),
+        PackedHistograms {
+            read: pack(&stats.read.latency),
+            read_service: pack(&stats.read.service_time),
+            write: pack(&stats.write.latency),
+            write_service: pack(&stats.write.service_time),
         }
     }
 }

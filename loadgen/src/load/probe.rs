@@ -1,4 +1,4 @@
-//! Requests that are not measured: one operation at one server, and the services that DNS is asked for.
+//! Unmeasured requests: probes of a single server, and the registration of the service that the DNS workload queries.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use serde_json::json;
 
 use crate::clock::Clock;
 use crate::cluster::leader::exchange;
-use crate::load::book::Book;
-use crate::load::engine::{Engine, Settings};
-use crate::load::run::Trouble;
-use crate::load::source::List;
+use crate::load::engine::{Engine, EngineSettings};
+use crate::load::recorder::Recorder;
+use crate::load::run::RunError;
+use crate::load::source::OpList;
 use crate::plan::Plan;
-use crate::wire::consul::Consul;
-use crate::wire::dns::Dns;
-use crate::wire::etcd::Etcd;
-use crate::wire::native::Native;
-use crate::wire::zk::Zk;
-use crate::wire::{Driver, Kind, Op};
-use crate::words::{Protocol, ReadMode};
+use crate::types::{Protocol, ReadMode};
+use crate::wire::consul::ConsulDriver;
+use crate::wire::dns::DnsDriver;
+use crate::wire::etcd::EtcdDriver;
+use crate::wire::native::NativeDriver;
+use crate::wire::zk::ZkDriver;
+use crate::wire::{Driver, Op, OpKind};
 
-/// The plan of one client that asks one server, and is not measured.
-pub fn probe(plan: &Plan, server: SocketAddr, read_mode: ReadMode) -> Plan {
+/// Returns a plan for one client that probes `server`.
+pub fn probe_plan(plan: &Plan, server: SocketAddr, read_mode: ReadMode) -> Plan {
     Plan {
         job: None,
         servers: vec![server],
@@ -39,64 +39,64 @@ pub fn probe(plan: &Plan, server: SocketAddr, read_mode: ReadMode) -> Plan {
     }
 }
 
-/// Whether one operation of this plan's kind succeeds now.
-pub fn answers(plan: &Plan) -> bool {
-    let kind = if plan.reads > 0.0 { Kind::Read } else { Kind::Write };
-    ask_one(plan, Op { kind, key: 0, stamp: 1 }).is_some()
+/// Returns whether a single read succeeds, or a single write if the plan has no reads.
+pub fn is_serving(plan: &Plan) -> bool {
+    let kind = if plan.reads > 0.0 { OpKind::Read } else { OpKind::Write };
+    run_op(plan, Op { kind, key: 0, stamp: 1 }).is_some()
 }
 
 /// Runs one operation. Returns the stamp that was read, if it succeeds.
-pub fn ask_one(plan: &Plan, op: Op) -> Option<u64> {
+pub fn run_op(plan: &Plan, op: Op) -> Option<u64> {
     match plan.target {
-        Protocol::Zk => ask_one_with::<Zk>(plan, op),
-        Protocol::Native => ask_one_with::<Native>(plan, op),
-        Protocol::Etcd => ask_one_with::<Etcd>(plan, op),
-        Protocol::Consul => ask_one_with::<Consul>(plan, op),
-        Protocol::Dns => ask_one_with::<Dns>(plan, op),
+        Protocol::Zk => run_op_with::<ZkDriver>(plan, op),
+        Protocol::Native => run_op_with::<NativeDriver>(plan, op),
+        Protocol::Etcd => run_op_with::<EtcdDriver>(plan, op),
+        Protocol::Consul => run_op_with::<ConsulDriver>(plan, op),
+        Protocol::Dns => run_op_with::<DnsDriver>(plan, op),
     }
 }
 
-fn ask_one_with<D: Driver>(plan: &Plan, op: Op) -> Option<u64> {
+fn run_op_with<D: Driver>(plan: &Plan, op: Op) -> Option<u64> {
     let clock = Clock::start();
-    let settings = Settings {
+    let settings = EngineSettings {
         servers: plan.servers.clone(),
         tls: plan.access.tls.clone(),
         conns: 1,
-        first: 0,
+        first_conn: 0,
         depth: 1,
         timeout: plan.timeout(),
         stop: Arc::default(),
     };
-    let (send, _ticks) = channel();
-    let book = Book::new(false, send, Arc::default(), None);
-    let mut engine = Engine::<D>::new(clock, settings, &plan.shape(true), book).ok()?;
+    let (tick_tx, _ticks) = channel();
+    let recorder = Recorder::new(false, tick_tx, Arc::default(), None);
+    let mut engine = Engine::<D>::new(clock, settings, &plan.request_spec(true), recorder).ok()?;
     engine.connect(plan.timeout()).ok()?;
-    engine.book.failures = Some(Vec::new());
-    engine.drive(&mut List([op].into_iter()), u64::MAX, clock.now() + plan.timeout()).ok()?;
+    engine.recorder.failures = Some(Vec::new());
+    engine.run(&mut OpList([op].into_iter()), u64::MAX, clock.now() + plan.timeout()).ok()?;
     engine.abandon();
-    engine.book.failures.as_ref()?.is_empty().then_some(engine.book.last_stamp)
+    engine.recorder.failures.as_ref()?.is_empty().then_some(engine.recorder.last_stamp)
 }
 
-/// Registers ten instances of the service that DNS is asked for, each on a node of its own.
-pub fn register_instances(plan: &Plan) -> Result<(), Trouble> {
-    let trouble = |why: &str| {
-        Trouble::Prepare(format!("{why}; pass --no-preload if the service {} is there", plan.prefix))
+/// Registers ten instances of the service that the DNS workload queries, each on its own node.
+pub fn register_instances(plan: &Plan) -> Result<(), RunError> {
+    let prepare_error = |reason: &str| {
+        RunError::Prepare(format!("{reason}; pass --no-preload if the service {} is there", plan.prefix))
     };
     let agent = plan.nodes.iter().find_map(|node| node.agent);
-    let agent = agent.ok_or_else(|| trouble("a --cluster that names its Consul agents is needed"))?;
-    for nth in 0..10 {
-        let service = json!({ "Service": plan.prefix, "Port": 8000 + nth });
-        let node = format!("{}-{nth}", plan.prefix);
+    let agent = agent.ok_or_else(|| prepare_error("a --cluster that names its Consul agents is needed"))?;
+    for index in 0..10 {
+        let service = json!({ "Service": plan.prefix, "Port": 8000 + index });
+        let node = format!("{}-{index}", plan.prefix);
         let body =
-            json!({ "Node": node, "Address": format!("10.0.1.{nth}"), "Service": service }).to_string();
+            json!({ "Node": node, "Address": format!("10.0.1.{index}"), "Service": service }).to_string();
         let length = body.len();
         let request = format!(
             "PUT /v1/catalog/register HTTP/1.1\r\nHost: loadgen\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
         );
-        let answer = exchange(agent, request.as_bytes(), &plan.access).unwrap_or_default();
-        if answer.split(' ').nth(1) != Some("200") {
-            let said = answer.lines().last().unwrap_or("no answer");
-            return Err(trouble(&format!("{agent} registers no instance: {said}")));
+        let response = exchange(agent, request.as_bytes(), &plan.access).unwrap_or_default();
+        if response.split(' ').nth(1) != Some("200") {
+            let last_line = response.lines().last().unwrap_or("no answer");
+            return Err(prepare_error(&format!("{agent} registers no instance: {last_line}")));
         }
     }
     Ok(())

@@ -1,64 +1,67 @@
-//! The progress of a run: a line on the terminal, updated each second; without a terminal, a line every ten seconds.
-//! `--json` and results report the same at the end.
+//! Displays the progress of a run. On a terminal it updates one line every second, and otherwise it prints a line every ten
+//! seconds. `--json` and the result files report the same data at the end.
 
 use std::io::{self, IsTerminal, Write};
 
-use crate::load::record::Tally;
-use crate::load::run::Watch;
+use crate::load::record::Stats;
+use crate::load::run::RunObserver;
 use crate::plan::Plan;
 
-/// Seconds between two lines without a terminal, so that a log file stays short.
-const PLAIN_EVERY: u64 = 10;
+/// The interval between progress lines when stderr is not a terminal. It keeps log files short.
+const LOG_INTERVAL_SECS: u64 = 10;
 
 pub struct Progress {
-    terminal: bool,
+    is_terminal: bool,
     errors: u64,
-    /// Without a terminal: the figures since the last line.
-    since: Tally,
+    /// The statistics since the last printed line. Unused on a terminal.
+    interval_stats: Stats,
 }
 
 impl Progress {
     pub fn new() -> Progress {
-        Progress { terminal: io::stderr().is_terminal(), errors: 0, since: Tally::default() }
+        Progress { is_terminal: io::stderr().is_terminal(), errors: 0, interval_stats: Stats::default() }
     }
 
     pub fn clear(&self) {
-        if self.terminal {
+        if self.is_terminal {
             eprint!("\r\x1b[K");
         }
     }
 }
 
-impl Watch for Progress {
-    fn on_second(&mut self, plan: &Plan, done: u64, tally: &Tally) {
-        if done == 1 {
-            (self.errors, self.since) = (0, Tally::default()); // The next run of a series begins.
+impl RunObserver for Progress {
+    fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats) {
+        if elapsed_secs == 1 {
+            (self.errors, self.interval_stats) = (0, Stats::default()); // The next run of a series begins.
         }
-        self.errors += tally.errors();
-        if self.terminal {
-            eprint!("\r\x1b[K{}", line(plan, done, tally, 1, self.errors));
+        self.errors += stats.errors();
+        if self.is_terminal {
+            eprint!("\r\x1b[K{}", format_line(plan, elapsed_secs, stats, 1, self.errors));
             let _ = io::stderr().flush();
             return;
         }
-        self.since.merge(tally);
-        if done.is_multiple_of(PLAIN_EVERY) {
-            eprintln!("{}", line(plan, done, &self.since, PLAIN_EVERY, self.errors));
-            self.since = Tally::default();
+        self.interval_stats.merge(stats);
+        if elapsed_secs.is_multiple_of(LOG_INTERVAL_SECS) {
+            eprintln!(
+                "{}",
+                format_line(plan, elapsed_secs, &self.interval_stats, LOG_INTERVAL_SECS, self.errors)
+            );
+            self.interval_stats = Stats::default();
         }
     }
 }
 
-fn line(plan: &Plan, done: u64, tally: &Tally, secs: u64, errors: u64) -> String {
-    let all = tally.all();
-    let (at, of, what) = match done.checked_sub(plan.warmup + 1) {
-        Some(_) => (done - plan.warmup, plan.secs, ""),
-        None => (done, plan.warmup, " warm-up"),
+fn format_line(plan: &Plan, elapsed_secs: u64, stats: &Stats, secs: u64, errors: u64) -> String {
+    let combined = stats.combined();
+    let (second, total, label) = match elapsed_secs.checked_sub(plan.warmup + 1) {
+        Some(_) => (elapsed_secs - plan.warmup, plan.secs, ""),
+        None => (elapsed_secs, plan.warmup, " warm-up"),
     };
     format!(
-        "{at:>4} s of {of}{what}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  {errors} errors",
-        all.ok / secs,
-        all.latency.value_at_quantile(0.5) as f64 / 1e3,
-        all.latency.value_at_quantile(0.99) as f64 / 1e3,
+        "{second:>4} s of {total}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  {errors} errors",
+        combined.ok / secs,
+        combined.latency.value_at_quantile(0.5) as f64 / 1e3,
+        combined.latency.value_at_quantile(0.99) as f64 / 1e3,
     )
 }
 
@@ -69,10 +72,10 @@ mod tests {
     #[test]
     fn a_progress_line_distinguishes_warm_up_from_measurement() {
         let plan = crate::plan::tests::plan("--warmup 3 --secs 20").expect("valid");
-        let mut tally = Tally::default();
-        tally.read.ok = 70;
-        assert!(line(&plan, 3, &tally, 1, 0).starts_with("   3 s of 3 warm-up          70 ops/s"));
-        assert!(line(&plan, 14, &tally, 10, 2).starts_with("  11 s of 20           7 ops/s"));
-        assert!(line(&plan, 14, &tally, 10, 2).ends_with("2 errors"));
+        let mut stats = Stats::default();
+        stats.read.ok = 70;
+        assert!(format_line(&plan, 3, &stats, 1, 0).starts_with("   3 s of 3 warm-up          70 ops/s"));
+        assert!(format_line(&plan, 14, &stats, 10, 2).starts_with("  11 s of 20           7 ops/s"));
+        assert!(format_line(&plan, 14, &stats, 10, 2).ends_with("2 errors"));
     }
 }

@@ -1,4 +1,4 @@
-//! One run: connect, prepare the keys, warm up, measure, wait for late answers.
+//! Coordinates one run: connect, preload the keys, warm up, measure, and wait for late responses.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,58 +9,61 @@ use std::thread;
 use serde::{Deserialize, Serialize};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::check::history::Scribe;
+use crate::check::history::HistoryWriter;
 use crate::clock::{Clock, MILLI, SECOND};
-use crate::cluster::leader::leader;
-use crate::cluster::procfs::{self, Machine, Usage};
-use crate::load::audience::{Audience, Told};
-use crate::load::book::{Book, Tick};
+use crate::cluster::leader::find_leader;
+use crate::cluster::procfs::{self, MachineStats, Usage};
+use crate::load::aggregator::{Aggregator, SecondStats};
 use crate::load::ceiling::Ceiling;
 use crate::load::fault;
-use crate::load::fold::{Fold, Second};
-use crate::load::packed::Packed;
-use crate::load::part::Crew;
+use crate::load::packed::PackedHistograms;
 use crate::load::probe;
-use crate::load::record::{Gap, Tally};
-use crate::load::worker::{STEPS, Worker};
+use crate::load::record::{GapTracker, Stats};
+use crate::load::recorder::{Recorder, Tick};
+use crate::load::subprocess::ProcessPool;
+use crate::load::watchers::{WatcherPool, WatcherStats};
+use crate::load::worker::{SETUP_STEPS, Worker};
 use crate::plan::Plan;
+use crate::types::{Exit, Failure, Protocol, ServerSelection};
 use crate::wire::Driver;
-use crate::wire::consul::Consul;
-use crate::wire::dns::Dns;
-use crate::wire::etcd::Etcd;
-use crate::wire::native::Native;
-use crate::wire::zk::Zk;
-use crate::words::{Exit, Failure, Protocol, Spread};
+use crate::wire::consul::ConsulDriver;
+use crate::wire::dns::DnsDriver;
+use crate::wire::etcd::EtcdDriver;
+use crate::wire::native::NativeDriver;
+use crate::wire::zk::ZkDriver;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Trouble {
+pub enum RunError {
     Connect(String),
     Prepare(String),
     /// A failure on this machine, for example of a file or of epoll.
     Local(String),
 }
 
-impl Trouble {
-    pub fn why(self) -> String {
+impl RunError {
+    pub fn into_message(self) -> String {
         match self {
-            Trouble::Connect(why) | Trouble::Prepare(why) | Trouble::Local(why) => why,
+            RunError::Connect(message) | RunError::Prepare(message) | RunError::Local(message) => message,
         }
     }
 }
 
-impl From<Trouble> for Failure {
-    fn from(trouble: Trouble) -> Failure {
-        match trouble {
-            Trouble::Connect(why) | Trouble::Prepare(why) => Failure::new(Exit::CannotConnect, why),
-            Trouble::Local(why) => Failure::new(Exit::Partial, why),
+impl From<RunError> for Failure {
+    fn from(error: RunError) -> Failure {
+        match error {
+            RunError::Connect(message) | RunError::Prepare(message) => {
+                Failure::new(Exit::CannotConnect, message)
+            }
+            RunError::Local(message) => Failure::new(Exit::Partial, message),
         }
     }
 }
 
-/// Set by SIGINT or SIGTERM: the run ends early, and what it has measured is kept. A second signal ends it at once.
+/// Returns the flag that SIGINT and SIGTERM set. The run then ends early and keeps its measurements. A second signal exits
+/// immediately.
 pub fn stop_flag() -> Arc<AtomicBool> {
     static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
-    let make = || {
+    let install_handlers = || {
         let flag = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
             // If signals cannot be caught, they end the program as usual.
@@ -69,51 +72,51 @@ pub fn stop_flag() -> Arc<AtomicBool> {
         }
         flag
     };
-    FLAG.get_or_init(make).clone()
+    FLAG.get_or_init(install_handlers).clone()
 }
 
-/// Sleeps until then, or until the run is stopped.
-fn sleep(clock: Clock, until: u64, stopped: &impl Fn() -> bool) {
-    while clock.now() < until && !stopped() {
-        clock.sleep_until(until.min(clock.now() + 50 * MILLI));
+/// Sleeps until `deadline`, or until the run is stopped.
+fn sleep(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
+    while clock.now() < deadline && !is_stopped() {
+        clock.sleep_until(deadline.min(clock.now() + 50 * MILLI));
     }
 }
 
 #[derive(Debug)]
-pub struct Measured {
+pub struct Measurement {
     /// Length of the window.
     pub secs: f64,
-    pub total: Tally,
-    /// One for each phase of the plan.
-    pub phases: Vec<Tally>,
-    pub series: Vec<Second>,
+    pub total: Stats,
+    /// The statistics of each phase of the plan.
+    pub phases: Vec<Stats>,
+    pub series: Vec<SecondStats>,
     /// Each second's histograms. The last entry holds the operations that ended after the window.
-    pub packed: Vec<(u64, Packed)>,
-    /// `None` without writes.
+    pub histograms: Vec<(u64, PackedHistograms)>,
+    /// The longest time without an acknowledged write, or `None` for a read-only workload.
     pub max_gap: Option<u64>,
-    /// When the longest gap began, from the beginning of the window.
-    pub gap_at: u64,
+    /// The start of the longest gap, relative to the start of the window.
+    pub max_gap_start: u64,
     /// All long intervals without an acknowledged write. Recorded only if a fault is injected.
-    pub without_writes: Vec<(u64, u64)>,
-    /// Per pid, before and after.
+    pub write_gaps: Vec<(u64, u64)>,
+    /// Each server's pid and its resource usage at the start and the end of the window.
     pub servers: Vec<(u32, Usage, Usage)>,
-    /// Each second, the sum of all servers.
+    /// The summed resource usage of all servers, sampled once per second.
     pub server_series: Vec<Usage>,
     pub client_cpu_us: u64,
     /// The use of the servers' disk and the loopback interface, by all processes of the machine.
-    pub machine: Machine,
-    /// The same for each second.
-    pub machine_series: Vec<Machine>,
+    pub machine: MachineStats,
+    /// The per-second breakdown of `machine`.
+    pub machine_series: Vec<MachineStats>,
     /// The fault that was injected, or why that failed.
-    pub fault: Option<Result<fault::Done, String>>,
-    /// The events that the watchers received meanwhile.
-    pub told: Option<Told>,
+    pub fault: Option<Result<fault::FaultReport, String>>,
+    /// The watchers' statistics, if the plan has watchers.
+    pub watcher_stats: Option<WatcherStats>,
     pub ceiling: Option<Ceiling>,
-    /// Parts of the history, one for each thread.
+    /// The history files, one per thread.
     pub history: Vec<PathBuf>,
     /// The last failure of a connection.
-    pub last_trouble: Option<String>,
-    /// Why the result is incomplete.
+    pub last_error: Option<String>,
+    /// The reasons why the result is incomplete, if any.
     pub notes: Vec<String>,
 }
 
@@ -121,87 +124,91 @@ pub struct Measured {
 pub struct Shared {
     barrier: Barrier,
     failed: AtomicBool,
-    pub trouble: Mutex<Option<Trouble>>,
+    pub error: Mutex<Option<RunError>>,
     /// When the warm-up begins.
     pub origin: AtomicU64,
     pub stop: Arc<AtomicBool>,
-    pub last_trouble: Mutex<Option<String>>,
+    pub last_error: Mutex<Option<String>>,
     pub notes: Mutex<Vec<String>>,
 }
 
 impl Shared {
-    pub fn new(members: usize) -> Shared {
+    pub fn new(participants: usize) -> Shared {
         Shared {
-            barrier: Barrier::new(members),
+            barrier: Barrier::new(participants),
             failed: AtomicBool::new(false),
-            trouble: Mutex::new(None),
+            error: Mutex::new(None),
             origin: AtomicU64::new(0),
             stop: stop_flag(),
-            last_trouble: Mutex::new(None),
+            last_error: Mutex::new(None),
             notes: Mutex::new(Vec::new()),
         }
     }
 
-    /// Waits until all members have finished a step. `false`: a member has failed, and all give up.
-    pub fn meet(&self, step: Result<(), Trouble>) -> bool {
-        self.meet_and(step, |_| Ok(()))
+    /// Waits until all participants have finished a step. Returns false if any of them failed, in which case all must stop.
+    pub fn finish_step(&self, result: Result<(), RunError>) -> bool {
+        self.finish_step_with(result, |_| Ok(()))
     }
 
-    /// Like `meet`, for the one member that also talks to the parent process: `last_word` runs when all have arrived, and
-    /// may still fail the step.
-    pub fn meet_and(
+    /// Like `finish_step`, but calls `on_all_arrived` once all participants have arrived. The callback can still fail the step. A
+    /// child process uses it to synchronize with its parent.
+    pub fn finish_step_with(
         &self,
-        step: Result<(), Trouble>,
-        last_word: impl FnOnce(bool) -> Result<(), Trouble>,
+        result: Result<(), RunError>,
+        on_all_arrived: impl FnOnce(bool) -> Result<(), RunError>,
     ) -> bool {
-        self.fail_if(step);
+        self.record_error(result);
         self.barrier.wait();
-        self.fail_if(last_word(!self.failed.load(Ordering::SeqCst)));
+        self.record_error(on_all_arrived(!self.failed.load(Ordering::SeqCst)));
         self.barrier.wait();
-        let go = !self.failed.load(Ordering::SeqCst);
-        self.barrier.wait(); // No member may fail the next step before all have read the flag.
-        go
+        let should_continue = !self.failed.load(Ordering::SeqCst);
+        self.barrier.wait(); // No participant may fail the next step until all have read the flag.
+        should_continue
     }
 
-    fn fail_if(&self, step: Result<(), Trouble>) {
-        if let Err(trouble) = step {
-            self.trouble.lock().expect("no thread panics with it").get_or_insert(trouble);
+    fn record_error(&self, result: Result<(), RunError>) {
+        if let Err(error) = result {
+            self.error.lock().expect("no thread panics with it").get_or_insert(error);
             self.failed.store(true, Ordering::SeqCst);
         }
     }
 
-    pub fn note(&self, note: String) {
+    pub fn add_note(&self, note: String) {
         self.notes.lock().expect("no thread panics with it").push(note);
     }
 }
 
-/// Receives each second of a run, to show its progress.
-pub trait Watch {
-    fn on_second(&mut self, plan: &Plan, done: u64, tally: &Tally);
+/// Receives the statistics of each second of a run, for example to display progress.
+pub trait RunObserver {
+    fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats);
 }
 
-/// If clients shall use the leader alone, or only followers, finds the leader and keeps those servers.
+/// Restricts `plan.servers` to the leader or to the followers, if the plan requests that.
 pub fn choose_servers(mut plan: Plan) -> Result<Plan, String> {
-    if plan.spread != Spread::All && plan.servers.len() > 1 {
+    if plan.spread != ServerSelection::All && plan.servers.len() > 1 {
         plan.nodes = plan.all_nodes();
-        let leader = leader(plan.target, &plan.nodes, &plan.access)?.address;
-        plan.servers.retain(|&address| (address == leader) == (plan.spread == Spread::Leader));
+        let leader = find_leader(plan.target, &plan.nodes, &plan.access)?.address;
+        plan.servers.retain(|&address| (address == leader) == (plan.spread == ServerSelection::Leader));
     }
     Ok(plan)
 }
 
-/// If `history` is given, each thread records its history in a file derived from that path.
-pub fn run(plan: &Plan, history: Option<&PathBuf>, watch: &mut dyn Watch) -> Result<Measured, Trouble> {
+/// Runs the plan. If `history` is given, each thread records its history in a file derived from that path.
+pub fn run(
+    plan: &Plan,
+    history: Option<&PathBuf>,
+    observer: &mut dyn RunObserver,
+) -> Result<Measurement, RunError> {
     match plan.target {
-        Protocol::Zk => run_with::<Zk>(plan, history, watch),
-        Protocol::Native => run_with::<Native>(plan, history, watch),
-        Protocol::Etcd => run_with::<Etcd>(plan, history, watch),
-        Protocol::Consul => run_with::<Consul>(plan, history, watch),
+        Protocol::Zk => run_with::<ZkDriver>(plan, history, observer),
+        Protocol::Native => run_with::<NativeDriver>(plan, history, observer),
+        Protocol::Etcd => run_with::<EtcdDriver>(plan, history, observer),
+        Protocol::Consul => run_with::<ConsulDriver>(plan, history, observer),
         Protocol::Dns => {
             if plan.preload {
                 probe::register_instances(plan)?;
             }
-            run_with::<Dns>(&Plan { preload: false, ..plan.clone() }, history, watch)
+            run_with::<DnsDriver>(&Plan { preload: false, ..plan.clone() }, history, observer)
         }
     }
 }
@@ -209,192 +216,197 @@ pub fn run(plan: &Plan, history: Option<&PathBuf>, watch: &mut dyn Watch) -> Res
 fn run_with<D: Driver>(
     plan: &Plan,
     history: Option<&PathBuf>,
-    watch: &mut dyn Watch,
-) -> Result<Measured, Trouble> {
+    observer: &mut dyn RunObserver,
+) -> Result<Measurement, RunError> {
     let clock = Clock::start();
-    let gap = Arc::new(if plan.fault.is_some() { Gap::keeping() } else { Gap::default() });
-    let (send, ticks) = channel();
-    let parts: Vec<PathBuf> = (0..plan.parts())
+    let gap_tracker =
+        Arc::new(if plan.fault.is_some() { GapTracker::recording() } else { GapTracker::default() });
+    let (tick_tx, ticks) = channel();
+    let history_parts: Vec<PathBuf> = (0..plan.total_threads())
         .filter_map(|thread| history.map(|path| path.with_extension(format!("part{thread}"))))
         .collect();
-    let crew = match plan.procs {
+    let processes = match plan.procs {
         1 => None,
-        _ => Some(Crew::hire(plan, history, clock).map_err(Trouble::Local)?),
+        _ => Some(ProcessPool::spawn(plan, history, clock).map_err(RunError::Local)?),
     };
-    let shared = Shared::new(1 + if crew.is_some() { plan.procs } else { plan.threads });
+    let shared = Shared::new(1 + if processes.is_some() { plan.procs } else { plan.threads });
     thread::scope(|scope| {
-        match &crew {
-            Some(crew) => crew.lead(scope, &shared, &send),
+        match &processes {
+            Some(processes) => processes.spawn_proxies(scope, &shared, &tick_tx),
             None => {
                 for thread in 0..plan.threads {
-                    let (gap, send, shared) = (gap.clone(), send.clone(), &shared);
-                    scope.spawn(move || labour::<D>(plan, history, clock, thread, gap, send, shared));
+                    let (gap_tracker, tick_tx, shared) = (gap_tracker.clone(), tick_tx.clone(), &shared);
+                    scope.spawn(move || {
+                        run_worker::<D>(plan, history, clock, thread, gap_tracker, tick_tx, shared)
+                    });
                 }
             }
         }
-        drop(send);
-        let measured = conduct(plan, clock, &shared, &gap, &ticks, crew.as_ref(), watch);
-        if let (None, Some(crew)) = (&measured, &crew) {
-            crew.dismiss();
+        drop(tick_tx);
+        let measurement =
+            coordinate(plan, clock, &shared, &gap_tracker, &ticks, processes.as_ref(), observer);
+        if let (None, Some(processes)) = (&measurement, &processes) {
+            processes.kill_all();
         }
-        measured.map(|measured| Measured { history: parts.clone(), ..measured })
+        measurement.map(|measurement| Measurement { history: history_parts.clone(), ..measurement })
     })
     .ok_or_else(|| {
-        let trouble = shared.trouble.lock().expect("no thread panics with it").take();
-        trouble.unwrap_or_else(|| Trouble::Local("a thread ended early".into()))
+        let error = shared.error.lock().expect("no thread panics with it").take();
+        error.unwrap_or_else(|| RunError::Local("a thread ended early".into()))
     })
 }
 
-/// One thread of load, from the first connection to the last answer. `thread` counts over all processes.
-pub fn labour<D: Driver>(
+/// Runs one load thread to completion. `thread` is its index among the threads of all processes.
+pub fn run_worker<D: Driver>(
     plan: &Plan,
     history: Option<&PathBuf>,
     clock: Clock,
     thread: usize,
-    gap: Arc<Gap>,
-    send: Sender<Tick>,
+    gap_tracker: Arc<GapTracker>,
+    tick_tx: Sender<Tick>,
     shared: &Shared,
 ) {
-    let scribe = history.map(|path| path.with_extension(format!("part{thread}"))).map(|path| {
-        Scribe::create(&path, plan.read_mode)
-            .map_err(|error| Trouble::Local(format!("{}: {error}", path.display())))
+    let history_writer = history.map(|path| path.with_extension(format!("part{thread}"))).map(|path| {
+        HistoryWriter::create(&path, plan.read_mode)
+            .map_err(|error| RunError::Local(format!("{}: {error}", path.display())))
     });
-    let (scribe, made) = match scribe.transpose() {
-        Ok(scribe) => (scribe, Ok(())),
-        Err(trouble) => (None, Err(trouble)),
+    let (history_writer, setup_result) = match history_writer.transpose() {
+        Ok(history_writer) => (history_writer, Ok(())),
+        Err(error) => (None, Err(error)),
     };
-    let book = Book::new(plan.is_open(), send, gap, scribe);
-    let shape = plan.shape(history.is_some());
-    Worker::<D> { plan, shape, clock, thread, shared, engine: None }.work(book, made);
+    let recorder = Recorder::new(plan.is_open_loop(), tick_tx, gap_tracker, history_writer);
+    let spec = plan.request_spec(history.is_some());
+    Worker::<D> { plan, spec, clock, thread, shared, engine: None }.run(recorder, setup_result);
 }
 
-/// The main thread's part. `None`: a thread failed, its trouble is in `shared`.
-fn conduct(
+/// Coordinates the run from the main thread. Returns `None` on failure, with the error in `shared.error`.
+fn coordinate(
     plan: &Plan,
     clock: Clock,
     shared: &Shared,
-    gap: &Gap,
+    gap_tracker: &GapTracker,
     ticks: &Receiver<Tick>,
-    crew: Option<&Crew>,
-    watch: &mut dyn Watch,
-) -> Option<Measured> {
-    for _ in 0..STEPS {
-        if !shared.meet(Ok(())) {
+    processes: Option<&ProcessPool>,
+    observer: &mut dyn RunObserver,
+) -> Option<Measurement> {
+    for _ in 0..SETUP_STEPS {
+        if !shared.finish_step(Ok(())) {
             return None;
         }
     }
-    let audience = Audience::gather(plan, clock);
+    let watchers = WatcherPool::start(plan, clock);
     let origin = clock.now() + 20 * MILLI;
     let (start, end) = (origin + plan.warmup * SECOND, origin + (plan.warmup + plan.secs) * SECOND);
-    gap.on_write(start);
+    gap_tracker.on_write(start);
     shared.origin.store(origin, Ordering::SeqCst);
-    let (audience, gathered) = match audience {
-        Ok(audience) => (audience, Ok(())),
-        Err(trouble) => (None, Err(trouble)),
+    let (watchers, watchers_result) = match watchers {
+        Ok(watchers) => (watchers, Ok(())),
+        Err(error) => (None, Err(error)),
     };
-    if !shared.meet(gathered) {
+    if !shared.finish_step(watchers_result) {
         return None;
     }
-    if let Some(audience) = &audience {
-        audience.count_between(start, end);
+    if let Some(watchers) = &watchers {
+        watchers.set_window(start, end);
     }
 
-    let mut fold = Fold::new(plan, plan.parts(), origin);
-    let stopped = || shared.stop.load(Ordering::Relaxed);
+    let mut aggregator = Aggregator::new(plan, plan.total_threads(), origin);
+    let is_stopped = || shared.stop.load(Ordering::Relaxed);
     for second in 1..=plan.warmup {
-        sleep(clock, origin + second * SECOND, &stopped);
-        fold.take(ticks, watch);
+        sleep(clock, origin + second * SECOND, &is_stopped);
+        aggregator.drain(ticks, observer);
     }
-    sleep(clock, start, &stopped);
+    sleep(clock, start, &is_stopped);
     let before: Vec<Option<Usage>> = plan.pids.iter().map(|&pid| procfs::usage(pid)).collect();
-    let client_cpu = || procfs::own_cpu_us() + crew.map_or(0, Crew::cpu_us);
+    let client_cpu = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
     let client_before = client_cpu();
-    let machine_before = Machine::now(plan.disk.as_deref());
+    let machine_before = MachineStats::now(plan.disk.as_deref());
     let fault = plan.fault.clone().map(|fault| {
         let plan = plan.clone();
         thread::spawn(move || {
             clock.sleep_until(start + (fault.at * 1e9) as u64);
-            fault::act(&fault, &plan, (clock.now() - start) as f64 / 1e9)
+            fault::inject(&fault, &plan, (clock.now() - start) as f64 / 1e9)
         })
     });
     let (mut server_series, mut machine_series, mut machine_last) = (Vec::new(), Vec::new(), machine_before);
-    let mut last = before.clone();
+    let mut last_usage = before.clone();
     for second in 1..=plan.secs {
-        sleep(clock, start + second * SECOND, &stopped);
-        for (seen, &pid) in last.iter_mut().zip(&plan.pids) {
-            // A server that has died keeps its last figures.
-            *seen = procfs::usage(pid).or(*seen);
+        sleep(clock, start + second * SECOND, &is_stopped);
+        for (usage, &pid) in last_usage.iter_mut().zip(&plan.pids) {
+            // Keep the last sample of a server that has died.
+            *usage = procfs::usage(pid).or(*usage);
         }
-        server_series.push(sum(&last));
-        let machine_now = Machine::now(plan.disk.as_deref());
+        server_series.push(total_usage(&last_usage));
+        let machine_now = MachineStats::now(plan.disk.as_deref());
         machine_series.push(machine_now.since(&machine_last));
         machine_last = machine_now;
-        if stopped() {
+        if is_stopped() {
             break;
         }
         if second < plan.secs {
-            fold.take(ticks, watch);
+            aggregator.drain(ticks, observer);
         }
     }
     let client_cpu_us = client_cpu() - client_before;
-    let machine = Machine::now(plan.disk.as_deref()).since(&machine_before);
+    let machine = MachineStats::now(plan.disk.as_deref()).since(&machine_before);
     let now = clock.now();
-    if stopped() && now < end {
+    if is_stopped() && now < end {
         if now < start + MILLI {
-            let nothing = Trouble::Local("it was ended before anything was measured".into());
-            shared.trouble.lock().expect("no thread panics with it").get_or_insert(nothing);
+            let error = RunError::Local("it was ended before anything was measured".into());
+            shared.error.lock().expect("no thread panics with it").get_or_insert(error);
             return None;
         }
-        if let Some(audience) = &audience {
-            audience.count_between(start, now);
+        if let Some(watchers) = &watchers {
+            watchers.set_window(start, now);
         }
-        shared.note(format!("it was ended after {:.1} of {} s", (now - start) as f64 / 1e9, plan.secs));
-        if let Some(crew) = crew {
-            crew.interrupt();
+        shared.add_note(format!("it was ended after {:.1} of {} s", (now - start) as f64 / 1e9, plan.secs));
+        if let Some(processes) = processes {
+            processes.interrupt();
         }
     }
     let end = end.min(now);
-    gap.on_write(end);
-    // The channel closes when all threads have waited for late answers.
+    gap_tracker.on_write(end);
+    // The channel closes once all threads have finished waiting for late responses.
     while let Ok(tick) = ticks.recv() {
-        fold.add(tick, watch);
+        aggregator.add(tick, observer);
     }
-    fold.finish(watch);
-    let (longest, since) = crew.map_or((gap.longest(), gap.since()), Crew::longest_gap);
-    let told = audience.map(Audience::leave);
-    if let Some(why) = told.as_ref().and_then(|told| told.lost.as_ref()) {
-        shared.note(format!("a watcher was lost: {why}"));
+    aggregator.finish(observer);
+    let (longest_gap, gap_start) =
+        processes.map_or((gap_tracker.longest(), gap_tracker.longest_start()), ProcessPool::longest_gap);
+    let watcher_stats = watchers.map(WatcherPool::stop);
+    if let Some(message) = watcher_stats.as_ref().and_then(|watcher_stats| watcher_stats.error.as_ref()) {
+        shared.add_note(format!("a watcher was lost: {message}"));
     }
     let notes = std::mem::take(&mut *shared.notes.lock().expect("no thread panics with it"));
-    let servers = plan.pids.iter().zip(before).zip(last);
-    Some(Measured {
+    let servers = plan.pids.iter().zip(before).zip(last_usage);
+    Some(Measurement {
         secs: (end - start) as f64 / 1e9,
-        total: fold.total,
-        phases: fold.phases,
-        series: fold.series,
-        packed: fold.packed,
-        max_gap: (plan.reads < 100.0).then_some(longest),
-        gap_at: since.saturating_sub(start),
-        without_writes: crew.map_or_else(|| gap.kept(), Crew::gaps),
+        total: aggregator.total,
+        phases: aggregator.phases,
+        series: aggregator.series,
+        histograms: aggregator.histograms,
+        max_gap: (plan.reads < 100.0).then_some(longest_gap),
+        max_gap_start: gap_start.saturating_sub(start),
+        write_gaps: processes.map_or_else(|| gap_tracker.recorded_gaps(), ProcessPool::gaps),
         servers: servers.filter_map(|((&pid, before), after)| Some((pid, before?, after?))).collect(),
         server_series,
         client_cpu_us,
         machine,
         machine_series,
         fault: fault.map(|thread| thread.join().unwrap_or_else(|_| Err("the fault's thread died".into()))),
-        told,
+        watcher_stats,
         ceiling: None,
         history: Vec::new(),
-        last_trouble: shared.last_trouble.lock().expect("no thread panics with it").take(),
+        last_error: shared.last_error.lock().expect("no thread panics with it").take(),
         notes,
     })
 }
 
-fn sum(all: &[Option<Usage>]) -> Usage {
-    all.iter().flatten().fold(Usage::default(), |sum, one| Usage {
-        cpu_us: sum.cpu_us + one.cpu_us,
-        rss_kb: sum.rss_kb + one.rss_kb,
-        disk_write_bytes: sum.disk_write_bytes + one.disk_write_bytes,
-        context_switches: sum.context_switches + one.context_switches,
+fn total_usage(usages: &[Option<Usage>]) -> Usage {
+    usages.iter().flatten().fold(Usage::default(), |total, usage| Usage {
+        cpu_us: total.cpu_us + usage.cpu_us,
+        rss_kb: total.rss_kb + usage.rss_kb,
+        disk_write_bytes: total.disk_write_bytes + usage.disk_write_bytes,
+        context_switches: total.context_switches + usage.context_switches,
     })
 }

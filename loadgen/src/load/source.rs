@@ -3,57 +3,59 @@
 use quorate_base::Rng;
 
 use crate::plan::Pace;
-use crate::plan::keys::Picker;
-use crate::wire::{Kind, Op};
-use crate::words::Writes;
+use crate::plan::keys::KeyPicker;
+use crate::types::WriteKind;
+use crate::wire::{Op, OpKind};
 
 #[derive(Clone, Copy, Debug)]
-pub enum Next {
-    /// Send this; the time is its intended start.
+pub enum NextOp {
+    /// An operation to send, with its intended start time.
     Op(Op, u64),
     /// Nothing is due before that time.
-    At(u64),
+    WaitUntil(u64),
     /// No more operations will come.
-    Dry,
+    Exhausted,
 }
 
 pub trait Source {
-    /// Whether operations go to all connections in turn; otherwise one connection is filled first.
-    const OPEN: bool;
+    /// Whether the source is an open loop. The engine spreads an open loop's operations round-robin, and otherwise fills one
+    /// connection at a time.
+    const IS_OPEN_LOOP: bool;
 
-    fn next(&mut self, now: u64) -> Next;
+    fn next(&mut self, now: u64) -> NextOp;
 
-    /// When the source hands out an operation with this intended start.
-    fn due(&self, intended: u64) -> u64 {
-        intended
+    /// Returns the time at which the source releases an operation with this intended start.
+    fn due_at(&self, intended_at: u64) -> u64 {
+        intended_at
     }
 }
 
 /// The maximum number of keys that a scan reads.
 const SCAN_MAX: u64 = 100;
 
-/// Draws operations: kind, key, stamp.
-pub struct Mix {
+/// Generates operations with a random kind and key.
+pub struct OpGenerator {
     rng: Rng,
-    picker: Picker,
-    read_share: f64,
-    stamps: Stamps,
-    writes: Writes,
-    /// Keys that this source has inserted.
+    picker: KeyPicker,
+    read_ratio: f64,
+    stamps: StampGenerator,
+    write_kind: WriteKind,
+    /// The number of keys that this generator has inserted.
     inserted: u64,
-    /// The index of this source, and the number of all sources.
-    part: u64,
-    parts: u64,
+    /// The index of this generator among all `shard_count` generators.
+    shard: u64,
+    shard_count: u64,
     /// The number of this source's newest keys that may not exist yet.
-    under_way: u64,
+    in_flight: u64,
 }
 
-/// Stamps that no other thread of the run uses.
-pub struct Stamps(u64);
+/// Generates stamps, the numbers that identify written values. The upper bits encode the thread, so stamps are unique within a
+/// run.
+pub struct StampGenerator(u64);
 
-impl Stamps {
-    pub fn new(thread: usize) -> Stamps {
-        Stamps((thread as u64 + 1) << 40)
+impl StampGenerator {
+    pub fn new(thread: usize) -> StampGenerator {
+        StampGenerator((thread as u64 + 1) << 40)
     }
 
     pub fn next(&mut self) -> u64 {
@@ -61,154 +63,173 @@ impl Stamps {
         self.0
     }
 
-    /// The next attempt at a preloading operation. A write gets a new value, because the failed attempt may have taken
-    /// effect, and the check of a history requires that no value is written twice.
-    pub fn again(op: Op) -> Op {
-        if op.kind == Kind::Write { Op { stamp: op.stamp + (1 << 32), ..op } } else { op }
+    /// Returns the operation for retrying a failed preload. A write gets a new stamp, because the failed attempt may have taken
+    /// effect and the history check requires unique values.
+    pub fn restamp(op: Op) -> Op {
+        if op.kind == OpKind::Write { Op { stamp: op.stamp + (1 << 32), ..op } } else { op }
     }
 }
 
-impl Mix {
-    pub fn new(rng: Rng, picker: Picker, read_percent: f64, stamps: Stamps) -> Mix {
-        let read_share = read_percent / 100.0;
-        Mix {
+impl OpGenerator {
+    pub fn new(rng: Rng, picker: KeyPicker, read_percent: f64, stamps: StampGenerator) -> OpGenerator {
+        let read_ratio = read_percent / 100.0;
+        OpGenerator {
             rng,
             picker,
-            read_share,
+            read_ratio,
             stamps,
-            writes: Writes::Update,
+            write_kind: WriteKind::Update,
             inserted: 0,
-            part: 0,
-            parts: 1,
-            under_way: 0,
+            shard: 0,
+            shard_count: 1,
+            in_flight: 0,
         }
     }
 
-    pub fn writes(self, writes: Writes, part: u64, parts: u64, under_way: u64) -> Mix {
-        Mix { writes, part, parts, under_way, ..self }
+    pub fn with_writes(
+        self,
+        write_kind: WriteKind,
+        shard: u64,
+        shard_count: u64,
+        in_flight: u64,
+    ) -> OpGenerator {
+        OpGenerator { write_kind, shard, shard_count, in_flight, ..self }
     }
 
-    /// Draws an inserted key. Inserts follow the keys that were prepared; reads count back from the newest one of this
-    /// source.
-    fn draw_new(&mut self, read: bool) -> u64 {
-        if !read {
+    /// Picks a key for an insert workload. Inserts use new keys after the preloaded ones. Reads count back from this generator's
+    /// newest completed insert.
+    fn pick_inserted_key(&mut self, is_read: bool) -> u64 {
+        if !is_read {
             self.inserted += 1;
-            return self.picker.keys() + (self.inserted - 1) * self.parts + self.part;
+            return self.picker.key_count() + (self.inserted - 1) * self.shard_count + self.shard;
         }
         let rank = self.picker.rank(&mut self.rng);
-        match self.inserted.saturating_sub(self.under_way).checked_sub(rank + 1) {
-            Some(nth) => self.picker.keys() + nth * self.parts + self.part,
-            None => self.picker.keys() - 1 - rank % self.picker.keys(),
+        match self.inserted.saturating_sub(self.in_flight).checked_sub(rank + 1) {
+            Some(index) => self.picker.key_count() + index * self.shard_count + self.shard,
+            None => self.picker.key_count() - 1 - rank % self.picker.key_count(),
         }
     }
 
-    fn draw(&mut self) -> Op {
-        let read = self.read_share > 0.0 && (self.read_share >= 1.0 || self.rng.chance(self.read_share));
-        let key = match self.writes {
-            Writes::Insert => self.draw_new(read),
-            Writes::ScanInsert if !read => self.draw_new(false),
-            Writes::ScanInsert => {
+    fn generate(&mut self) -> Op {
+        let is_read = self.read_ratio > 0.0 && (self.read_ratio >= 1.0 || self.rng.chance(self.read_ratio));
+        let key = match self.write_kind {
+            WriteKind::Insert => self.pick_inserted_key(is_read),
+            WriteKind::ScanInsert if !is_read => self.pick_inserted_key(false),
+            WriteKind::ScanInsert => {
                 let key = self.picker.pick(false, &mut self.rng);
-                return Op { kind: Kind::Scan, key, stamp: 1 + self.rng.below(SCAN_MAX) };
+                return Op { kind: OpKind::Scan, key, stamp: 1 + self.rng.below(SCAN_MAX) };
             }
-            Writes::Update | Writes::Rmw | Writes::Guard => self.picker.pick(!read, &mut self.rng),
+            WriteKind::Update | WriteKind::Rmw | WriteKind::Guard => {
+                self.picker.pick(!is_read, &mut self.rng)
+            }
         };
-        if read {
-            Op { kind: Kind::Read, key, stamp: 0 }
+        if is_read {
+            Op { kind: OpKind::Read, key, stamp: 0 }
         } else {
-            let kind = match self.writes {
-                Writes::Update => Kind::Write,
-                Writes::Insert | Writes::ScanInsert => Kind::Create,
-                Writes::Rmw => Kind::Rmw,
-                Writes::Guard => Kind::Guard,
+            let kind = match self.write_kind {
+                WriteKind::Update => OpKind::Write,
+                WriteKind::Insert | WriteKind::ScanInsert => OpKind::Create,
+                WriteKind::Rmw => OpKind::Rmw,
+                WriteKind::Guard => OpKind::CompareAndSwap,
             };
             Op { kind, key, stamp: self.stamps.next() }
         }
     }
 }
 
-/// Every slot of every connection sends the next operation as soon as it has its answer.
-pub struct Closed {
-    pub mix: Mix,
+/// A closed-loop source. Each slot sends its next operation as soon as the previous one has completed.
+pub struct ClosedLoop {
+    pub generator: OpGenerator,
     pub until: u64,
 }
 
-impl Source for Closed {
-    const OPEN: bool = false;
+impl Source for ClosedLoop {
+    const IS_OPEN_LOOP: bool = false;
 
-    fn next(&mut self, now: u64) -> Next {
+    fn next(&mut self, now: u64) -> NextOp {
         if now >= self.until {
-            return Next::Dry;
+            return NextOp::Exhausted;
         }
-        Next::Op(self.mix.draw(), now)
+        NextOp::Op(self.generator.generate(), now)
     }
 }
 
-/// Operations start on schedule, even if the server is slow. No slot of the schedule is skipped.
-pub struct Open {
-    mix: Mix,
-    pacer: Rng,
-    /// The schedule's parts that are not over yet, last first.
+/// An open-loop source. Operations become due on schedule even if the server is slow, and none is skipped.
+pub struct OpenLoop {
+    generator: OpGenerator,
+    pacing_rng: Rng,
+    /// The remaining segments of the schedule, in reverse order.
     paces: Vec<Pace>,
     poisson: bool,
-    next: f64,
+    next_start: f64,
     /// Operations are handed out only at multiples of this time.
     tick: u64,
 }
 
-impl Open {
-    /// `paces` is this source's share of the schedule. Operations start between `from` and the end of the last pace.
-    pub fn new(mix: Mix, mut pacer: Rng, mut paces: Vec<Pace>, poisson: bool, from: u64) -> Open {
+impl OpenLoop {
+    /// `paces` is this source's share of the schedule. Operations are scheduled from `start` until the end of the last pace.
+    pub fn new(
+        generator: OpGenerator,
+        mut pacing_rng: Rng,
+        mut paces: Vec<Pace>,
+        poisson: bool,
+        start: u64,
+    ) -> OpenLoop {
         // Threads begin at different points of the period, so that they do not all send at once.
-        let next = from as f64 + pacer.unit() * paces.first().map_or(0.0, |pace| pace.gap);
+        let next_start =
+            start as f64 + pacing_rng.next_f64() * paces.first().map_or(0.0, |pace| pace.interval);
         paces.reverse();
-        Open { mix, pacer, paces, poisson, next, tick: 1 }
+        OpenLoop { generator, pacing_rng, paces, poisson, next_start, tick: 1 }
     }
 
-    /// Holds each operation back until the next tick. Its latency includes that wait. 0: no ticks.
-    pub fn with_tick(self, nanos: u64) -> Open {
-        Open { tick: nanos.max(1), ..self }
+    /// Delays each operation until the next multiple of `nanos`, and includes the delay in its latency. A value of 0 disables the
+    /// delay.
+    pub fn with_tick(self, nanos: u64) -> OpenLoop {
+        OpenLoop { tick: nanos.max(1), ..self }
     }
 }
 
-impl Source for Open {
-    const OPEN: bool = true;
+impl Source for OpenLoop {
+    const IS_OPEN_LOOP: bool = true;
 
-    fn next(&mut self, now: u64) -> Next {
-        let mut intended = self.next as u64;
-        let gap = loop {
-            let Some(pace) = self.paces.last() else { return Next::Dry };
-            if intended < pace.until {
-                break pace.gap;
+    fn next(&mut self, now: u64) -> NextOp {
+        let mut intended_at = self.next_start as u64;
+        let interval = loop {
+            let Some(pace) = self.paces.last() else { return NextOp::Exhausted };
+            if intended_at < pace.until {
+                break pace.interval;
             }
             // If a slow pace would schedule a start after its own end, the start moves to the beginning of the next pace.
-            intended =
-                intended.min(pace.until + self.paces.iter().rev().nth(1).map_or(0, |next| next.gap as u64));
-            self.next = self.next.min(intended as f64);
+            intended_at = intended_at.min(
+                pace.until
+                    + self.paces.iter().rev().nth(1).map_or(0, |next_start| next_start.interval as u64),
+            );
+            self.next_start = self.next_start.min(intended_at as f64);
             self.paces.pop();
         };
-        if self.due(intended) > now {
-            return Next::At(self.due(intended));
+        if self.due_at(intended_at) > now {
+            return NextOp::WaitUntil(self.due_at(intended_at));
         }
-        self.next += if self.poisson { -(1.0 - self.pacer.unit()).ln() * gap } else { gap };
-        Next::Op(self.mix.draw(), intended)
+        self.next_start +=
+            if self.poisson { -(1.0 - self.pacing_rng.next_f64()).ln() * interval } else { interval };
+        NextOp::Op(self.generator.generate(), intended_at)
     }
 
-    fn due(&self, intended: u64) -> u64 {
-        intended.next_multiple_of(self.tick)
+    fn due_at(&self, intended_at: u64) -> u64 {
+        intended_at.next_multiple_of(self.tick)
     }
 }
 
-/// A list that is sent once, as fast as the connections take it.
-pub struct List<I>(pub I);
+/// A fixed list of operations, sent as fast as the connections accept them.
+pub struct OpList<I>(pub I);
 
-impl<I: Iterator<Item = Op>> Source for List<I> {
-    const OPEN: bool = false;
+impl<I: Iterator<Item = Op>> Source for OpList<I> {
+    const IS_OPEN_LOOP: bool = false;
 
-    fn next(&mut self, now: u64) -> Next {
+    fn next(&mut self, now: u64) -> NextOp {
         match self.0.next() {
-            Some(op) => Next::Op(op, now),
-            None => Next::Dry,
+            Some(op) => NextOp::Op(op, now),
+            None => NextOp::Exhausted,
         }
     }
 }
@@ -216,117 +237,128 @@ impl<I: Iterator<Item = Op>> Source for List<I> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::keys::Dist;
+    use crate::plan::keys::Distribution;
 
-    fn mix(reads: f64) -> Mix {
-        Mix::new(Rng::new(1), Picker::new(Dist::Uniform, 10, 0, 1), reads, Stamps::new(0))
+    fn generator(reads: f64) -> OpGenerator {
+        OpGenerator::new(
+            Rng::new(1),
+            KeyPicker::new(Distribution::Uniform, 10, 0, 1),
+            reads,
+            StampGenerator::new(0),
+        )
     }
 
     fn pace(rate: f64, until: u64) -> Vec<Pace> {
-        vec![Pace { gap: 1e9 / rate, until }]
+        vec![Pace { interval: 1e9 / rate, until }]
     }
 
     #[test]
-    fn a_repeated_write_has_a_value_of_its_own() {
-        let (mut stamps, mut seen) = (Stamps::new(0), std::collections::HashSet::new());
+    fn retried_write_gets_a_unique_value() {
+        let (mut stamps, mut seen) = (StampGenerator::new(0), std::collections::HashSet::new());
         for key in 0..100 {
-            let mut op = Op { kind: Kind::Write, key, stamp: stamps.next() };
+            let mut op = Op { kind: OpKind::Write, key, stamp: stamps.next() };
             for _ in 0..10 {
                 assert!(seen.insert(op.stamp), "key {key} repeats a value");
-                op = Stamps::again(op);
+                op = StampGenerator::restamp(op);
             }
         }
-        assert_eq!(Stamps::again(Op { kind: Kind::Create, key: 1, stamp: 0 }).stamp, 0);
+        assert_eq!(StampGenerator::restamp(Op { kind: OpKind::Create, key: 1, stamp: 0 }).stamp, 0);
     }
 
     #[test]
     fn each_phase_has_its_rate() {
         let paces =
             [pace(1000.0, 1_000_000_000), pace(10.0, 2_000_000_000), pace(500.0, 3_000_000_000)].concat();
-        let mut open = Open::new(mix(0.0), Rng::new(9), paces, false, 0);
+        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), paces, false, 0);
         let mut counts = [0; 3];
-        while let Next::Op(_, at) = open.next(u64::MAX) {
-            counts[(at / 1_000_000_000) as usize] += 1;
+        while let NextOp::Op(_, time) = source.next(u64::MAX) {
+            counts[(time / 1_000_000_000) as usize] += 1;
         }
         assert!((999..=1000).contains(&counts[0]) && (9..=10).contains(&counts[1]), "{counts:?}");
         assert!((498..=500).contains(&counts[2]), "{counts:?}");
     }
 
-    fn starts(poisson: bool) -> Vec<u64> {
-        let mut open = Open::new(mix(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), poisson, 5_000_000_000);
-        let mut all = Vec::new();
-        while let Next::Op(_, at) = open.next(u64::MAX) {
-            all.push(at);
+    fn start_times(poisson: bool) -> Vec<u64> {
+        let mut source =
+            OpenLoop::new(generator(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), poisson, 5_000_000_000);
+        let mut times = Vec::new();
+        while let NextOp::Op(_, time) = source.next(u64::MAX) {
+            times.push(time);
         }
-        all
+        times
     }
 
     #[test]
-    fn a_constant_rate_has_every_slot() {
-        let all = starts(false);
-        assert_eq!(all.len(), 10_000);
-        assert!(all.windows(2).all(|pair| (999_999..=1_000_001).contains(&(pair[1] - pair[0]))));
+    fn constant_rate_is_evenly_spaced() {
+        let times = start_times(false);
+        assert_eq!(times.len(), 10_000);
+        assert!(times.windows(2).all(|pair| (999_999..=1_000_001).contains(&(pair[1] - pair[0]))));
     }
 
     #[test]
     fn poisson_arrivals_have_the_expected_rate_and_spread() {
-        let all = starts(true);
-        assert!((9_700..10_300).contains(&all.len()), "{}", all.len());
-        let gaps: Vec<f64> = all.windows(2).map(|pair| (pair[1] - pair[0]) as f64 / 1e6).collect();
+        let times = start_times(true);
+        assert!((9_700..10_300).contains(&times.len()), "{}", times.len());
+        let gaps: Vec<f64> = times.windows(2).map(|pair| (pair[1] - pair[0]) as f64 / 1e6).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
-        let spread = (gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
-        assert!((0.93..1.07).contains(&(spread / mean)), "{spread} {mean}");
-        assert_eq!(all, starts(true), "seeded");
+        let std_dev =
+            (gaps.iter().map(|interval| (interval - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
+        assert!((0.93..1.07).contains(&(std_dev / mean)), "{std_dev} {mean}");
+        assert_eq!(times, start_times(true), "seeded");
     }
 
     #[test]
     fn an_early_caller_gets_the_next_due_time() {
-        let mut open = Open::new(mix(0.0), Rng::new(9), pace(10.0, 1_000_000_000), false, 1_000);
-        let Next::At(at) = open.next(0) else { panic!("too early for an operation") };
-        assert!(matches!(open.next(at), Next::Op(_, intended) if intended == at));
+        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), pace(10.0, 1_000_000_000), false, 1_000);
+        let NextOp::WaitUntil(time) = source.next(0) else { panic!("too early for an operation") };
+        assert!(matches!(source.next(time), NextOp::Op(_, intended_at) if intended_at == time));
     }
 
     #[test]
     fn ticks_delay_operations_but_not_their_intended_starts() {
-        let open = Open::new(mix(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), true, 5_000_000_000);
-        let (mut open, mut now, mut all) = (open.with_tick(10_000_000), 0, Vec::new());
+        let source =
+            OpenLoop::new(generator(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), true, 5_000_000_000);
+        let (mut source, mut now, mut times) = (source.with_tick(10_000_000), 0, Vec::new());
         loop {
-            match open.next(now) {
-                Next::At(at) => now = at,
-                Next::Op(_, intended) => {
-                    assert!(now % 10_000_000 == 0 && now - intended < 10_000_000, "{intended} at {now}");
-                    all.push(intended);
+            match source.next(now) {
+                NextOp::WaitUntil(time) => now = time,
+                NextOp::Op(_, intended_at) => {
+                    assert!(
+                        now % 10_000_000 == 0 && now - intended_at < 10_000_000,
+                        "{intended_at} at {now}"
+                    );
+                    times.push(intended_at);
                 }
-                Next::Dry => return assert_eq!(all, starts(true)),
+                NextOp::Exhausted => return assert_eq!(times, start_times(true)),
             }
         }
     }
 
     #[test]
     fn inserts_use_new_keys_and_reads_use_existing_keys() {
-        let picker = Picker::new(Dist::Latest, 1000, 0, 1);
-        let mix = Mix::new(Rng::new(1), picker, 50.0, Stamps::new(0));
-        let mut mix = mix.writes(Writes::Insert, 1, 3, 20);
-        let mut made = Vec::new();
-        let mut new = 0;
+        let picker = KeyPicker::new(Distribution::Latest, 1000, 0, 1);
+        let generator = OpGenerator::new(Rng::new(1), picker, 50.0, StampGenerator::new(0));
+        let mut generator = generator.with_writes(WriteKind::Insert, 1, 3, 20);
+        let mut inserted = Vec::new();
+        let mut new_key_reads = 0;
         for _ in 0..10_000 {
-            let op = mix.draw();
-            if op.kind == Kind::Create {
-                assert_eq!(op.key, 1000 + made.len() as u64 * 3 + 1);
-                made.push(op.key);
+            let op = generator.generate();
+            if op.kind == OpKind::Create {
+                assert_eq!(op.key, 1000 + inserted.len() as u64 * 3 + 1);
+                inserted.push(op.key);
             } else {
-                let settled = &made[..made.len().saturating_sub(20)];
+                let settled = &inserted[..inserted.len().saturating_sub(20)];
                 assert!(op.key < 1000 || settled.contains(&op.key), "{} is not there yet", op.key);
-                new += u64::from(op.key >= 1000);
+                new_key_reads += u64::from(op.key >= 1000);
             }
         }
-        assert!(new > 3_000, "{new}");
+        assert!(new_key_reads > 3_000, "{new_key_reads}");
     }
 
     #[test]
-    fn the_read_share_is_kept() {
-        let mut mix = mix(30.0);
-        let reads = (0..10_000).filter(|_| mix.draw().kind == Kind::Read).count();
+    fn read_ratio_matches_the_setting() {
+        let mut generator = generator(30.0);
+        let reads = (0..10_000).filter(|_| generator.generate().kind == OpKind::Read).count();
         assert!((2_850..3_150).contains(&reads), "{reads}");
     }
 }

@@ -1,34 +1,36 @@
-//! One thread of load: it connects, makes its share of the keys, and drives its engine through warm-up and window.
+//! A load thread. It connects, preloads its share of the keys, and runs its engine through the warm-up and the measurement
+//! window.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_base::Rng;
 
-use crate::check::history::Scribe;
+use crate::check::history::HistoryWriter;
 use crate::clock::{Clock, SECOND};
-use crate::cluster::whois;
-use crate::load::book::Book;
-use crate::load::engine::{Engine, Settings};
+use crate::cluster::detect;
+use crate::load::engine::{Engine, EngineSettings};
 use crate::load::record::code_name;
-use crate::load::run::{Shared, Trouble};
-use crate::load::source::{Closed, List, Mix, Next, Open, Source, Stamps};
+use crate::load::recorder::Recorder;
+use crate::load::run::{RunError, Shared};
+use crate::load::source::{ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator};
 use crate::plan::Plan;
-use crate::plan::keys::Picker;
-use crate::wire::{Driver, Kind, Op, Shape, Verdict};
+use crate::plan::keys::KeyPicker;
+use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict};
 
-const CONNECT_PATIENCE: u64 = 5 * SECOND;
+const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 /// An operation that was due but found no slot may still be sent for this long after the window.
 const UNSENT_GRACE: u64 = SECOND;
-/// How often a key that could not be prepared is tried again.
-const PREPARE_TRIES: usize = 5;
+/// The maximum number of attempts to preload a key.
+const PREPARE_ATTEMPTS: usize = 5;
 
-/// Steps before the load: connect, create roots, create keys. All threads finish one before the next begins.
-pub const STEPS: usize = 3;
+/// The number of set-up steps: connect, create the parent nodes, and create the keys. All threads finish a step before the next
+/// begins.
+pub const SETUP_STEPS: usize = 3;
 
 pub struct Worker<'a, D> {
     pub plan: &'a Plan,
-    pub shape: Arc<Shape>,
+    pub spec: Arc<RequestSpec>,
     pub clock: Clock,
     /// The index among the threads of all processes.
     pub thread: usize,
@@ -37,26 +39,26 @@ pub struct Worker<'a, D> {
 }
 
 impl<D: Driver> Worker<'_, D> {
-    pub fn work(mut self, book: Book, made: Result<(), Trouble>) {
-        let connected = made.and_then(|()| self.connect(book));
-        if !self.shared.meet(connected) {
+    pub fn run(mut self, recorder: Recorder, setup_result: Result<(), RunError>) {
+        let connected = setup_result.and_then(|()| self.connect(recorder));
+        if !self.shared.finish_step(connected) {
             return;
         }
         let roots = self.prepare_roots();
-        if !self.shared.meet(roots) {
+        if !self.shared.finish_step(roots) {
             return;
         }
         let keys = self.prepare_keys();
-        if !self.shared.meet(keys) {
+        if !self.shared.finish_step(keys) {
             return;
         }
         // Waits until the main thread has chosen the start time.
-        if !self.shared.meet(Ok(())) {
+        if !self.shared.finish_step(Ok(())) {
             return;
         }
-        let done = self.measure();
-        if let Err(trouble) = done {
-            self.shared.trouble.lock().expect("no thread panics with it").get_or_insert(trouble);
+        let result = self.measure();
+        if let Err(error) = result {
+            self.shared.error.lock().expect("no thread panics with it").get_or_insert(error);
         }
     }
 
@@ -64,157 +66,157 @@ impl<D: Driver> Worker<'_, D> {
         self.engine.as_mut().expect("made by `connect`, the first step")
     }
 
-    fn connect(&mut self, book: Book) -> Result<(), Trouble> {
+    fn connect(&mut self, recorder: Recorder) -> Result<(), RunError> {
         let (plan, thread) = (self.plan, self.thread);
-        let share = |nth: usize| plan.conns * nth / plan.parts();
-        let settings = Settings {
+        let first_conn = |index: usize| plan.conns * index / plan.total_threads();
+        let settings = EngineSettings {
             servers: plan.servers.clone(),
             tls: plan.access.tls.clone(),
-            conns: share(thread + 1) - share(thread),
-            first: share(thread),
+            conns: first_conn(thread + 1) - first_conn(thread),
+            first_conn: first_conn(thread),
             depth: plan.depth,
             timeout: plan.timeout(),
             stop: self.shared.stop.clone(),
         };
-        let mut engine = Engine::new(self.clock, settings, &self.shape, book)
-            .map_err(|error| Trouble::Local(format!("epoll: {error}")))?;
-        engine.connect(CONNECT_PATIENCE).map_err(|refused| {
+        let mut engine = Engine::new(self.clock, settings, &self.spec, recorder)
+            .map_err(|error| RunError::Local(format!("epoll: {error}")))?;
+        engine.connect(CONNECT_TIMEOUT).map_err(|error| {
             let tls = plan.access.tls.is_some();
-            Trouble::Connect(whois::explain(refused.to_string(), refused.server, plan.target, tls))
+            RunError::Connect(detect::explain(error.to_string(), error.server, plan.target, tls))
         })?;
         self.engine = Some(engine);
         Ok(())
     }
 
-    fn prepare_roots(&mut self) -> Result<(), Trouble> {
+    fn prepare_roots(&mut self) -> Result<(), RunError> {
         if !self.plan.preload || self.thread > 0 {
             return Ok(());
         }
-        for key in 0..D::roots(&self.shape) {
-            self.work_off(vec![Op { kind: Kind::Root, key, stamp: 0 }])?;
+        for key in 0..D::root_count(&self.spec) {
+            self.run_ops(vec![Op { kind: OpKind::CreateRoot, key, stamp: 0 }])?;
         }
         Ok(())
     }
 
-    /// Creates this thread's share of the keys. With a history each is also written, so that every value that a read
-    /// finds was written within that history.
-    fn prepare_keys(&mut self) -> Result<(), Trouble> {
-        if !self.plan.preload || self.plan.makes_all_keys() {
+    /// Creates this thread's share of the keys. If a history is recorded, each key is also overwritten, so that every value read
+    /// has a write in the history.
+    fn prepare_keys(&mut self) -> Result<(), RunError> {
+        if !self.plan.preload || self.plan.is_insert_only() {
             return Ok(());
         }
-        let mine = (self.thread as u64..self.plan.keys).step_by(self.plan.parts());
-        self.work_off(mine.clone().map(|key| Op { kind: Kind::Create, key, stamp: 0 }).collect())?;
-        if self.shape.checked {
-            let mut stamps = Stamps::new(self.thread + self.plan.parts());
-            self.work_off(mine.map(|key| Op { kind: Kind::Write, key, stamp: stamps.next() }).collect())?;
+        let own_keys = (self.thread as u64..self.plan.keys).step_by(self.plan.total_threads());
+        self.run_ops(own_keys.clone().map(|key| Op { kind: OpKind::Create, key, stamp: 0 }).collect())?;
+        if self.spec.records_history {
+            let mut stamps = StampGenerator::new(self.thread + self.plan.total_threads());
+            self.run_ops(
+                own_keys.map(|key| Op { kind: OpKind::Write, key, stamp: stamps.next() }).collect(),
+            )?;
         }
         Ok(())
     }
 
-    fn work_off(&mut self, mut list: Vec<Op>) -> Result<(), Trouble> {
+    fn run_ops(&mut self, mut ops: Vec<Op>) -> Result<(), RunError> {
         self.engine().set_depth(None);
-        self.engine().book.failures = Some(Vec::new());
+        self.engine().recorder.failures = Some(Vec::new());
         let (clock, target) = (self.clock, self.plan.target);
-        let patience = self.plan.timeout() + SECOND;
-        for _ in 0..PREPARE_TRIES {
+        let timeout = self.plan.timeout() + SECOND;
+        for _ in 0..PREPARE_ATTEMPTS {
             let engine = self.engine();
-            let mut source = List(list.drain(..).peekable());
+            let mut source = OpList(ops.drain(..).peekable());
             loop {
-                let before = engine.ended();
+                let finished_before = engine.finished_ops();
                 engine
-                    .drive(&mut source, u64::MAX, clock.now() + patience)
-                    .map_err(|error| Trouble::Local(format!("epoll: {error}")))?;
-                if source.0.peek().is_none() || engine.ended() == before {
+                    .run(&mut source, u64::MAX, clock.now() + timeout)
+                    .map_err(|error| RunError::Local(format!("epoll: {error}")))?;
+                if source.0.peek().is_none() || engine.finished_ops() == finished_before {
                     break;
                 }
             }
             if let Some(op) = source.0.next() {
-                let why = engine.trouble().unwrap_or("no answer".into());
-                return Err(Trouble::Prepare(format!("key {} could not be prepared; {why}", op.key)));
+                let error = engine.last_error().unwrap_or("no answer".into());
+                return Err(RunError::Prepare(format!("key {} could not be prepared; {error}", op.key)));
             }
             drop(source);
             engine.abandon();
-            let failures = std::mem::take(engine.book.failures.as_mut().expect("set above"));
-            let Some(first) = failures.first() else {
-                engine.book.failures = None;
+            let failures = std::mem::take(engine.recorder.failures.as_mut().expect("set above"));
+            let Some(first_failure) = failures.first() else {
+                engine.recorder.failures = None;
                 return Ok(());
             };
-            if let Verdict::Failed(code) = first.verdict {
-                return Err(Trouble::Prepare(format!(
+            if let Verdict::Failed(code) = first_failure.verdict {
+                return Err(RunError::Prepare(format!(
                     "the server refuses to {} with {}",
-                    match first.op.kind {
-                        Kind::Root => "make the directory of the keys".into(),
-                        Kind::Audit => format!("read key {}", first.op.key),
-                        _ => format!("write key {}", first.op.key),
+                    match first_failure.op.kind {
+                        OpKind::CreateRoot => "make the directory of the keys".into(),
+                        OpKind::VerifyRead => format!("read key {}", first_failure.op.key),
+                        _ => format!("write key {}", first_failure.op.key),
                     },
                     code_name(target, code)
                 )));
             }
-            list = failures.iter().map(|failure| Stamps::again(failure.op)).collect();
+            ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }
-        let why = self.engine().trouble().unwrap_or("no answer".into());
-        Err(Trouble::Prepare(format!("keys could not be made in {PREPARE_TRIES} attempts; last: {why}")))
+        let error = self.engine().last_error().unwrap_or("no answer".into());
+        Err(RunError::Prepare(format!(
+            "keys could not be made in {PREPARE_ATTEMPTS} attempts; last: {error}"
+        )))
     }
 
-    fn measure(&mut self) -> Result<(), Trouble> {
+    fn measure(&mut self) -> Result<(), RunError> {
         let plan = self.plan;
         let origin = self.shared.origin.load(Ordering::SeqCst);
         let start = origin + plan.warmup * SECOND;
         let end = start + plan.secs * SECOND;
         let mut seeds = Rng::new(plan.seed);
         let mut rng = (0..=self.thread).map(|_| seeds.fork()).last().expect("at least one");
-        let pacer = rng.fork();
-        let picker = Picker::new(plan.dist, plan.keys, self.thread as u64, plan.parts() as u64);
-        let under_way = (plan.conns * plan.depth) as u64;
-        let mix = Mix::new(rng, picker, plan.reads, Stamps::new(self.thread)).writes(
-            plan.writes,
-            self.thread as u64,
-            plan.parts() as u64,
-            under_way,
-        );
+        let pacing_rng = rng.fork();
+        let picker = KeyPicker::new(plan.dist, plan.keys, self.thread as u64, plan.total_threads() as u64);
+        let in_flight = (plan.conns * plan.depth) as u64;
+        let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread))
+            .with_writes(plan.writes, self.thread as u64, plan.total_threads() as u64, in_flight);
         let engine = self.engine();
         engine.set_depth(Some(plan.depth));
-        engine.book.begin(origin, (start, end));
+        engine.recorder.begin(origin, (start, end));
         self.clock.sleep_until(origin);
-        let driven = if plan.is_open() {
-            let open = Open::new(mix, pacer, plan.paces(origin), plan.poisson, origin);
-            let mut open = open.with_tick(1_000 * u64::from(plan.tick_us));
-            self.drive(&mut open, end + UNSENT_GRACE.min(plan.timeout()), end)
+        let result = if plan.is_open_loop() {
+            let source = OpenLoop::new(generator, pacing_rng, plan.paces(origin), plan.poisson, origin);
+            let mut source = source.with_tick(1_000 * u64::from(plan.tick_us));
+            self.run_source(&mut source, end + UNSENT_GRACE.min(plan.timeout()), end)
         } else {
-            self.drive(&mut Closed { mix, until: end }, end, end)
+            self.run_source(&mut ClosedLoop { generator, until: end }, end, end)
         };
-        driven?;
-        let checked = self.shape.checked;
-        self.engine().book.end();
-        if let Some(trouble) = self.engine().trouble() {
-            *self.shared.last_trouble.lock().expect("no thread panics with it") = Some(trouble);
+        result?;
+        let records_history = self.spec.records_history;
+        self.engine().recorder.end();
+        if let Some(error) = self.engine().last_error() {
+            *self.shared.last_error.lock().expect("no thread panics with it") = Some(error);
         }
-        // The figures are valid even if the history is not.
-        if checked && let Err(trouble) = self.read_all() {
-            self.shared.note(format!("the keys could not be read back: {}", trouble.why()));
+        // The measurements remain valid even if the history is incomplete.
+        if records_history && let Err(error) = self.read_all() {
+            self.shared.add_note(format!("the keys could not be read back: {}", error.into_message()));
         }
-        if let Some(Err(error)) = self.engine().book.scribe.take().map(Scribe::finish) {
-            self.shared.note(format!("the history is incomplete: {error}"));
+        if let Some(Err(error)) = self.engine().recorder.history_writer.take().map(HistoryWriter::finish) {
+            self.shared.add_note(format!("the history is incomplete: {error}"));
         }
         Ok(())
     }
 
-    fn drive<S: Source>(&mut self, source: &mut S, issue_until: u64, end: u64) -> Result<(), Trouble> {
+    fn run_source<S: Source>(&mut self, source: &mut S, issue_until: u64, end: u64) -> Result<(), RunError> {
         let (clock, timeout) = (self.clock, self.plan.timeout());
         let engine = self.engine();
         engine
-            .drive(source, issue_until, end + timeout)
-            .map_err(|error| Trouble::Local(format!("epoll: {error}")))?;
+            .run(source, issue_until, end + timeout)
+            .map_err(|error| RunError::Local(format!("epoll: {error}")))?;
         engine.abandon();
-        while let Next::Op(op, intended) = source.next(u64::MAX) {
-            engine.book.on_unsent(&op, intended, clock.now());
+        while let NextOp::Op(op, intended_at) = source.next(u64::MAX) {
+            engine.recorder.on_unsent(&op, intended_at, clock.now());
         }
         Ok(())
     }
 
-    /// Reads all keys after the load, which shows acknowledged writes that are missing.
-    fn read_all(&mut self) -> Result<(), Trouble> {
-        let mine = (self.thread as u64..self.plan.keys).step_by(self.plan.parts());
-        self.work_off(mine.map(|key| Op { kind: Kind::Audit, key, stamp: 0 }).collect())
+    /// Reads back this thread's share of the keys after the run, to expose lost writes.
+    fn read_all(&mut self) -> Result<(), RunError> {
+        let own_keys = (self.thread as u64..self.plan.keys).step_by(self.plan.total_threads());
+        self.run_ops(own_keys.map(|key| Op { kind: OpKind::VerifyRead, key, stamp: 0 }).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Null servers: valid answers from a constant, so that a measurement shows the limits of the client.
+//! Null servers return constant, valid responses, so that a run against them measures the limits of the client.
 
 mod consul;
 pub mod dns;
@@ -11,26 +11,26 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::wire::pipe::{Filled, Pipe};
-use crate::wire::poll::{Poll, Ready};
-use crate::words::Protocol;
+use crate::types::Protocol;
+use crate::wire::pipe::{BufferedSocket, FillResult};
+use crate::wire::poll::{Poll, ReadyEvent};
 
 /// The server's side of a protocol, for one connection.
-pub trait Answer {
+pub trait Responder {
     fn new(value_size: usize) -> Self;
 
-    /// Returns how many bytes it has consumed; `None`: close the connection.
-    fn take(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize>;
+    /// Appends the responses to the requests in `input`. Returns the number of bytes consumed, or `None` to close the connection.
+    fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize>;
 
-    /// Whether an operation was seen, not only a handshake.
-    fn asked(&self) -> bool;
+    /// Whether the connection has received an operation beyond the handshake.
+    fn has_seen_op(&self) -> bool;
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Stall {
     /// When the stall begins, counted from the first operation.
-    pub at: Duration,
-    pub length: Duration,
+    pub start_after: Duration,
+    pub duration: Duration,
 }
 
 pub fn serve(
@@ -40,93 +40,98 @@ pub fn serve(
     stall: Option<Stall>,
 ) -> io::Result<()> {
     match protocol {
-        Protocol::Zk => serve_with::<zk::Zk>(listener, value_size, stall),
-        Protocol::Native => serve_with::<native::Native>(listener, value_size, stall),
-        Protocol::Etcd => serve_with::<etcd::Etcd>(listener, value_size, stall),
-        Protocol::Consul => serve_with::<consul::Consul>(listener, value_size, stall),
+        Protocol::Zk => serve_with::<zk::ZkResponder>(listener, value_size, stall),
+        Protocol::Native => serve_with::<native::NativeResponder>(listener, value_size, stall),
+        Protocol::Etcd => serve_with::<etcd::EtcdResponder>(listener, value_size, stall),
+        Protocol::Consul => serve_with::<consul::ConsulResponder>(listener, value_size, stall),
         Protocol::Dns => Err(io::Error::other("DNS is served over datagrams")),
     }
 }
 
-struct Guest<A> {
-    pipe: Pipe,
-    answer: A,
+struct Connection<A> {
+    pipe: BufferedSocket,
+    responder: A,
     wants_write: bool,
 }
 
-const LISTENER: usize = usize::MAX;
+const LISTENER_TOKEN: usize = usize::MAX;
 
-fn serve_with<A: Answer>(listener: TcpListener, value_size: usize, stall: Option<Stall>) -> io::Result<()> {
+fn serve_with<A: Responder>(
+    listener: TcpListener,
+    value_size: usize,
+    stall: Option<Stall>,
+) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let mut poll = Poll::open()?;
-    poll.add(&listener, LISTENER, false)?;
-    let mut guests: Vec<Option<Guest<A>>> = Vec::new();
-    let mut ready: Vec<Ready> = Vec::new();
+    poll.add(&listener, LISTENER_TOKEN, false)?;
+    let mut connections: Vec<Option<Connection<A>>> = Vec::new();
+    let mut ready: Vec<ReadyEvent> = Vec::new();
     let mut stall = stall.map(|stall| (stall, None::<Instant>));
     loop {
-        let until = stall
-            .and_then(|(stall, since)| Some((since? + stall.at).saturating_duration_since(Instant::now())));
-        poll.wait(until.map(|wait| wait.as_nanos() as u64), &mut ready)?;
-        if let Some((plan, Some(since))) = stall
-            && since.elapsed() >= plan.at
+        let timeout = stall.and_then(|(stall, first_op_at)| {
+            Some((first_op_at? + stall.start_after).saturating_duration_since(Instant::now()))
+        });
+        poll.wait(timeout.map(|wait| wait.as_nanos() as u64), &mut ready)?;
+        if let Some((plan, Some(first_op_at))) = stall
+            && first_op_at.elapsed() >= plan.start_after
         {
-            // Neither reads nor answers, like a server during a long garbage collection.
-            thread::sleep(plan.length);
+            // Block the whole server, as a long garbage collection pause would.
+            thread::sleep(plan.duration);
             stall = None;
         }
         for event in ready.drain(..) {
-            if event.token == LISTENER {
-                accept(&listener, &poll, &mut guests, value_size)?;
+            if event.token == LISTENER_TOKEN {
+                accept(&listener, &poll, &mut connections, value_size)?;
                 continue;
             }
-            let Some(guest) = guests[event.token].as_mut() else { continue };
-            if !attend(guest, &poll, event) {
-                guests[event.token] = None;
+            let Some(conn) = connections[event.token].as_mut() else { continue };
+            if !handle_event(conn, &poll, event) {
+                connections[event.token] = None;
                 continue;
             }
-            if let Some((_, since @ None)) = &mut stall
-                && guest.answer.asked()
+            if let Some((_, first_op_at @ None)) = &mut stall
+                && conn.responder.has_seen_op()
             {
-                *since = Some(Instant::now());
+                *first_op_at = Some(Instant::now());
             }
         }
     }
 }
 
-fn accept<A: Answer>(
+fn accept<A: Responder>(
     listener: &TcpListener,
     poll: &Poll,
-    guests: &mut Vec<Option<Guest<A>>>,
+    connections: &mut Vec<Option<Connection<A>>>,
     value_size: usize,
 ) -> io::Result<()> {
     while let Ok((stream, _)) = listener.accept() {
-        let pipe = Pipe::new(stream)?;
-        let token = guests.iter().position(Option::is_none).unwrap_or(guests.len());
+        let pipe = BufferedSocket::new(stream)?;
+        let token = connections.iter().position(Option::is_none).unwrap_or(connections.len());
         poll.add(pipe.socket(), token, false)?;
-        let guest = Some(Guest { pipe, answer: A::new(value_size), wants_write: false });
-        if token == guests.len() { guests.push(guest) } else { guests[token] = guest }
+        let conn = Some(Connection { pipe, responder: A::new(value_size), wants_write: false });
+        if token == connections.len() { connections.push(conn) } else { connections[token] = conn }
     }
     Ok(())
 }
 
-/// `false`: the connection is over.
-fn attend<A: Answer>(guest: &mut Guest<A>, poll: &Poll, event: Ready) -> bool {
+/// Handles a poll event. Returns false if the connection must be closed.
+fn handle_event<A: Responder>(conn: &mut Connection<A>, poll: &Poll, event: ReadyEvent) -> bool {
     if event.readable {
-        match guest.pipe.fill() {
-            Ok(Filled::Some) => {
-                let (input, out) = guest.pipe.both();
-                let Some(taken) = guest.answer.take(input, out) else { return false };
-                guest.pipe.consume(taken);
+        match conn.pipe.fill() {
+            Ok(FillResult::Data) => {
+                let (input, out) = conn.pipe.buffers();
+                let Some(consumed) = conn.responder.respond(input, out) else { return false };
+                conn.pipe.consume(consumed);
             }
-            Ok(Filled::Nothing) => {}
-            Ok(Filled::Closed) | Err(_) => return false,
+            Ok(FillResult::WouldBlock) => {}
+            Ok(FillResult::Closed) | Err(_) => return false,
         }
     }
-    match guest.pipe.flush() {
-        Ok(sent) => {
-            if sent == guest.wants_write {
-                guest.wants_write = !sent;
-                return poll.modify(guest.pipe.socket(), event.token, !sent).is_ok();
+    match conn.pipe.flush() {
+        Ok(is_flushed) => {
+            if is_flushed == conn.wants_write {
+                conn.wants_write = !is_flushed;
+                return poll.modify(conn.pipe.socket(), event.token, !is_flushed).is_ok();
             }
             true
         }

@@ -1,74 +1,74 @@
-//! quorate's answers, from a constant.
+//! A null server for the native protocol, with constant responses.
 
 use quorate_protocol::ops::reply_flag;
 use quorate_protocol::reply::{self, Status};
-use quorate_protocol::wire::{self, Ask, BODY_MAX, Front, Hello, Say, Welcome};
+use quorate_protocol::wire::{self, BODY_MAX, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
 
-use super::Answer;
+use super::Responder;
 
-pub struct Native {
-    asked: bool,
+pub struct NativeResponder {
+    has_seen_op: bool,
     revision: u64,
-    /// The body of a range of one record.
-    found: Vec<u8>,
+    /// The body of a range response with one record.
+    range_body: Vec<u8>,
 }
 
-impl Answer for Native {
-    fn new(value_size: usize) -> Native {
-        let mut found = Vec::new();
-        found.extend_from_slice(&1u64.to_le_bytes());
-        found.extend_from_slice(&1u32.to_le_bytes());
-        found.extend_from_slice(&0u32.to_le_bytes());
+impl Responder for NativeResponder {
+    fn new(value_size: usize) -> NativeResponder {
+        let mut range_body = Vec::new();
+        range_body.extend_from_slice(&1u64.to_le_bytes());
+        range_body.extend_from_slice(&1u32.to_le_bytes());
+        range_body.extend_from_slice(&0u32.to_le_bytes());
         let key = b"k";
         for word in [1u64, 1, 1, 0] {
-            found.extend_from_slice(&word.to_le_bytes());
+            range_body.extend_from_slice(&word.to_le_bytes());
         }
-        found.extend_from_slice(&(key.len() as u16).to_le_bytes());
-        found.extend_from_slice(&0u16.to_le_bytes());
-        found.extend_from_slice(&(value_size as u32).to_le_bytes());
-        found.extend_from_slice(key);
-        found.resize(found.len() + value_size, b'v');
-        found.resize(16 + (found.len() - 16).next_multiple_of(8), 0);
-        Native { asked: false, revision: 1, found }
+        range_body.extend_from_slice(&(key.len() as u16).to_le_bytes());
+        range_body.extend_from_slice(&0u16.to_le_bytes());
+        range_body.extend_from_slice(&(value_size as u32).to_le_bytes());
+        range_body.extend_from_slice(key);
+        range_body.resize(range_body.len() + value_size, b'v');
+        range_body.resize(16 + (range_body.len() - 16).next_multiple_of(8), 0);
+        NativeResponder { has_seen_op: false, revision: 1, range_body }
     }
 
-    fn take(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+    fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let mut rest = input;
         loop {
-            let (head, body) = match wire::take_frame(&mut rest, BODY_MAX).ok()? {
-                Front::Need(_) => return Some(input.len() - rest.len()),
-                Front::Frame(head, body) => (head, body),
+            let (header, body) = match wire::take_frame(&mut rest, BODY_MAX).ok()? {
+                ParseResult::Incomplete(_) => return Some(input.len() - rest.len()),
+                ParseResult::Frame(header, body) => (header, body),
             };
-            match Ask::from_byte(head.kind)? {
-                Ask::Hello => {
+            match RequestKind::from_byte(header.kind)? {
+                RequestKind::Hello => {
                     Hello::decode(body)?;
                     let welcome = Welcome { body_max: BODY_MAX };
-                    wire::put_frame(out, Say::Welcome as u8, head.request, &welcome.encode());
+                    wire::put_frame(out, ResponseKind::Welcome as u8, header.request_id, &welcome.encode());
                 }
-                Ask::Write => {
-                    self.asked = true;
+                RequestKind::Write => {
+                    self.has_seen_op = true;
                     self.revision += 1;
-                    wire::put_frame_with(out, Say::Reply as u8, head.request, |out| {
+                    wire::put_frame_with(out, ResponseKind::Reply as u8, header.request_id, |out| {
                         let start = reply::begin(out);
                         // All comparisons of a transaction succeed.
                         reply::finish(out, start, Status::Ok, reply_flag::SUCCEEDED, self.revision);
                     });
                 }
-                Ask::Read | Ask::ReadLocal => {
-                    self.asked = true;
-                    wire::put_frame_with(out, Say::Reply as u8, head.request, |out| {
+                RequestKind::Read | RequestKind::ReadLocal => {
+                    self.has_seen_op = true;
+                    wire::put_frame_with(out, ResponseKind::Reply as u8, header.request_id, |out| {
                         let start = reply::begin(out);
-                        out.extend_from_slice(&self.found);
+                        out.extend_from_slice(&self.range_body);
                         reply::finish(out, start, Status::Ok, 0, self.revision);
                     });
                 }
-                Ask::Ping => wire::put_frame(out, Say::Pong as u8, head.request, &[]),
+                RequestKind::Ping => wire::put_frame(out, ResponseKind::Pong as u8, header.request_id, &[]),
                 _ => return None,
             }
         }
     }
 
-    fn asked(&self) -> bool {
-        self.asked
+    fn has_seen_op(&self) -> bool {
+        self.has_seen_op
     }
 }

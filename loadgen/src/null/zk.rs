@@ -1,48 +1,54 @@
-//! ZooKeeper's answers, from a constant.
+//! A null ZooKeeper server with constant responses.
 
-use super::Answer;
+use super::Responder;
 use crate::wire::zk::session::{
-    CLOSE, CREATE, CREATE2, DELETE, EXISTS, GET_CHILDREN, GET_DATA, PING, SET_DATA, SYNC, end, i32_at,
+    CLOSE, CREATE, CREATE2, DELETE, EXISTS, GET_CHILDREN, GET_DATA, PING, SET_DATA, SYNC, end_frame, i32_at,
     put_bytes, put_i32, put_i64, take_frame,
 };
 
-const STAT: usize = 68;
+const STAT_LEN: usize = 68;
 
-pub struct Zk {
-    greeted: bool,
-    asked: bool,
+pub struct ZkResponder {
+    is_handshake_done: bool,
+    has_seen_op: bool,
     zxid: i64,
-    stat: [u8; STAT],
+    stat: [u8; STAT_LEN],
     value: Vec<u8>,
 }
 
-impl Answer for Zk {
-    fn new(value_size: usize) -> Zk {
-        let mut stat = [0; STAT];
+impl Responder for ZkResponder {
+    fn new(value_size: usize) -> ZkResponder {
+        let mut stat = [0; STAT_LEN];
         stat[8 + 7] = 1; // mzxid
-        Zk { greeted: false, asked: false, zxid: 1, stat, value: vec![b'v'; value_size] }
-    }
-
-    fn take(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let mut taken = 0;
-        while let Some(frame) = take_frame(&input[taken..]).ok()? {
-            taken += 4 + frame.len();
-            if self.greeted { self.reply(frame, out)? } else { self.greet(frame, out)? }
+        ZkResponder {
+            is_handshake_done: false,
+            has_seen_op: false,
+            zxid: 1,
+            stat,
+            value: vec![b'v'; value_size],
         }
-        Some(taken)
     }
 
-    fn asked(&self) -> bool {
-        self.asked
+    fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+        let mut consumed = 0;
+        while let Some(frame) = take_frame(&input[consumed..]).ok()? {
+            consumed += 4 + frame.len();
+            if self.is_handshake_done { self.reply(frame, out)? } else { self.handshake(frame, out)? }
+        }
+        Some(consumed)
+    }
+
+    fn has_seen_op(&self) -> bool {
+        self.has_seen_op
     }
 }
 
-impl Zk {
-    fn greet(&mut self, frame: &[u8], out: &mut Vec<u8>) -> Option<()> {
+impl ZkResponder {
+    fn handshake(&mut self, frame: &[u8], out: &mut Vec<u8>) -> Option<()> {
         if frame.len() < 44 {
             return None;
         }
-        let from = out.len();
+        let start = out.len();
         put_i32(out, 0);
         put_i32(out, 0);
         put_i32(out, i32_at(frame, 12));
@@ -51,8 +57,8 @@ impl Zk {
         if frame.len() > 44 {
             out.push(0);
         }
-        end(out, from);
-        self.greeted = true;
+        end_frame(out, start);
+        self.is_handshake_done = true;
         Some(())
     }
 
@@ -65,7 +71,7 @@ impl Zk {
             let length = u32::from_be_bytes(frame.get(8..12)?.try_into().ok()?) as usize;
             frame.get(12..12 + length)
         };
-        let from = out.len();
+        let start = out.len();
         put_i32(out, 0);
         put_i32(out, xid);
         self.zxid += 1;
@@ -86,8 +92,8 @@ impl Zk {
             DELETE | PING | CLOSE => {}
             _ => return None,
         }
-        self.asked |= kind != PING;
-        end(out, from);
+        self.has_seen_op |= kind != PING;
+        end_frame(out, start);
         Some(())
     }
 }

@@ -1,4 +1,4 @@
-//! The flags that a plan is made of.
+//! The command-line flags from which a `Plan` is built.
 
 use std::path::PathBuf;
 
@@ -6,52 +6,52 @@ use clap::Args;
 
 use crate::cluster::systems::System;
 use crate::plan::Phase;
-use crate::plan::keys::Dist;
+use crate::plan::keys::Distribution;
 use crate::plan::workload::Scale;
+use crate::types::{DnsRecordType, FaultKind, Protocol, ReadMode, ServerSelection};
 use crate::wire::access::Credentials;
-use crate::words::{Harm, Protocol, ReadMode, Record, Spread};
 
-/// Faults of the servers during the window.
+/// Flags for fault injection.
 #[derive(Args, Clone, Debug)]
-pub struct Fault {
+pub struct FaultArgs {
     /// Fault to inject into the servers
     #[arg(long, value_enum, requires = "fault_at")]
-    pub fault: Option<Harm>,
-    /// A command that injects the fault instead
+    pub fault: Option<FaultKind>,
+    /// A shell command that injects the fault, instead of --fault
     #[arg(long, value_name = "CMD", conflicts_with = "fault", requires = "fault_at")]
     pub fault_cmd: Option<String>,
-    /// When to inject it, in seconds from the beginning of the window
+    /// When to inject the fault, in seconds from the start of the measurement window
     #[arg(long, value_name = "S")]
     pub fault_at: Option<f64>,
     /// How long a pause lasts, in seconds
     #[arg(long, value_name = "S", default_value_t = 3.0)]
     pub pause_secs: f64,
-    /// Workload restart-snap: a command that makes every server take a snapshot, and returns when they have
+    /// For the workload restart-snap: a command that makes every server take a snapshot and waits for completion
     #[arg(long, value_name = "CMD")]
     pub snapshot_cmd: Option<String>,
-    /// A command that starts killed servers again, and returns when they have started; $LOADGEN_NODE is the id of the
-    /// server, if it is only one
+    /// A command that restarts killed servers and waits until they have started. If only one server is to be restarted,
+    /// $LOADGEN_NODE is its id
     #[arg(long, value_name = "CMD")]
     pub restart_cmd: Option<String>,
 }
 
-impl Place {
+impl TargetArgs {
     pub fn protocol(&self) -> Protocol {
-        self.system.map(System::target).or(self.target).expect("the command line has one of them")
+        self.system.map(System::protocol).or(self.target).expect("the command line has one of them")
     }
 }
 
-/// The servers.
+/// Flags that select the servers under test.
 #[derive(Args, Clone, Debug)]
-pub struct Place {
+pub struct TargetArgs {
     /// The protocol to speak
     #[arg(long, value_enum, required_unless_present = "system")]
     pub target: Option<Protocol>,
-    /// A system by name; it is started on fresh data for this run, unless --cluster or --servers name one that runs
+    /// The system under test. It is started with fresh data, unless --cluster or --servers specifies a running cluster
     #[arg(long, value_enum, conflicts_with = "target")]
     pub system: Option<System>,
 
-    /// A cluster.json, as `quorate dev` and `scripts/peers` write it: addresses and pids
+    /// A cluster.json with addresses and pids, as written by `quorate dev` and `scripts/peers`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["servers", "pids"])]
     pub cluster: Option<PathBuf>,
     /// Addresses, separated by commas; clients are spread evenly over them
@@ -65,26 +65,26 @@ pub struct Place {
     pub credentials: Credentials,
 }
 
-/// The load.
+/// Flags that describe the load.
 #[derive(Args, Clone, Debug)]
-pub struct Load {
-    /// A workload by name, in place of the flags that describe one (see `loadgen list`)
+pub struct LoadArgs {
+    /// A predefined workload, instead of the individual load flags (see `loadgen list`)
     #[arg(long, value_name = "NAME", conflicts_with_all = ["conns", "depth", "keys", "value_size", "dist"])]
     pub workload: Option<String>,
     /// Size of the workload
     #[arg(long, value_enum, default_value_t = Scale::Small, requires = "workload")]
     pub scale: Scale,
-    /// Number of clients, instead of the workload's own
+    /// Number of clients, overriding the workload's default
     #[arg(long, value_name = "N", requires = "workload")]
     pub clients: Option<usize>,
     /// Number of connections that the clients share (etcd: watches and leases)
     #[arg(long, value_name = "N", requires = "workload")]
     pub connections: Option<usize>,
-    /// Which servers the clients go to
+    /// Which servers the clients connect to
     #[arg(long, value_enum)]
-    pub spread: Option<Spread>,
+    pub spread: Option<ServerSelection>,
 
-    /// Connections
+    /// Number of connections
     #[arg(long, default_value_t = 32)]
     pub conns: usize,
     /// Operations outstanding on each connection
@@ -93,26 +93,26 @@ pub struct Load {
     /// Number of additional clients that watch all keys of the load (etcd, native)
     #[arg(long, value_name = "N")]
     pub watchers: Option<usize>,
-    /// Threads, each with its share of the connections
+    /// Number of threads per process. The connections are divided among them
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Processes, each with this many threads and its share of the connections
+    /// Number of processes. The connections are divided among them
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub procs: usize,
-    /// Operations per second over all connections, started on schedule (open loop); 0: closed loop
+    /// Total operations per second of an open loop, or 0 for a closed loop
     #[arg(long, default_value_t = 0.0)]
     pub rate: f64,
-    /// Rates that follow each other in one window, such as 10@5000,5@20000: ten seconds at 5,000/s, then five at 20,000
+    /// A sequence of open-loop rates. For example, 10@5000,5@20000 runs ten seconds at 5,000/s, then five at 20,000/s
     #[arg(long, value_name = "SECS@RATE,...", value_delimiter = ',', conflicts_with_all = ["rate", "secs"])]
     pub phases: Vec<Phase>,
-    /// Open loop: exponentially distributed gaps instead of constant ones
+    /// Use Poisson arrivals instead of constant intervals (open loop only)
     #[arg(long)]
     pub poisson: bool,
-    /// Open loop: send only every so many microseconds, to save wake-ups. Latencies include the wait for the tick
+    /// Send only at multiples of this many microseconds, to save wake-ups (open loop only). Latencies include the delay
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub tick_us: u16,
 
-    /// How many keys
+    /// Number of keys
     #[arg(long, default_value_t = 10_000)]
     pub keys: u64,
     /// Prefix of all keys [default: /loadgen/k for zk, else loadgen/k]
@@ -125,32 +125,32 @@ pub struct Load {
     #[arg(long, default_value_t = 100)]
     pub value_size: usize,
     /// How keys are chosen
-    #[arg(long, value_enum, default_value_t = Dist::Uniform)]
-    pub dist: Dist,
+    #[arg(long, value_enum, default_value_t = Distribution::Uniform)]
+    pub dist: Distribution,
     /// Percentage of reads
     #[arg(long, default_value_t = 0.0)]
     pub reads: f64,
-    /// Consistency of reads; zk linearizable: sync, then get [default: local for zk, leased for consul, else
+    /// Read consistency. A linearizable zk read is a sync followed by a get [default: local for zk, leased for consul, otherwise
     /// linearizable]
     #[arg(long, value_enum)]
     pub read_mode: Option<ReadMode>,
-    /// dns: type of the records to ask for
+    /// Record type to query (dns only)
     #[arg(long, value_enum, default_value_t)]
-    pub record: Record,
-    /// native: number of writes in one request, to neighbouring keys; each counts as an operation
+    pub record: DnsRecordType,
+    /// Number of writes to consecutive keys per request (native only). Each write counts as an operation
     #[arg(long, default_value_t = 1)]
     pub batch: usize,
-    /// Do not create the keys: they exist already
+    /// Skip creating the keys, which must already exist
     #[arg(long)]
     pub no_preload: bool,
 
     /// Length of the measured window in seconds
     #[arg(long, default_value_t = 10)]
     pub secs: u64,
-    /// Seconds of the same load before the window, not measured
+    /// Seconds of unmeasured load before the measurement window
     #[arg(long, default_value_t = 2)]
     pub warmup: u64,
-    /// An operation without an answer for this long has failed
+    /// Timeout of an operation in milliseconds
     #[arg(long, default_value_t = 10_000)]
     pub timeout_ms: u64,
     /// Seed of all random choices

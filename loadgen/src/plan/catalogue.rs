@@ -1,23 +1,23 @@
-//! The workloads that `loadgen list` shows, by source.
+//! The predefined workloads that `loadgen list` shows, grouped by source.
 
-use crate::plan::keys::Dist;
-use crate::plan::workload::{How, Load, Workload};
-use crate::words::{Harm, Job, ReadMode, Spread, Writes};
+use crate::plan::keys::Distribution;
+use crate::plan::workload::{LoadSpec, Workload, WorkloadKind};
+use crate::types::{FaultKind, Job, ReadMode, ServerSelection, WriteKind};
 
-const fn load(conns: usize, depth: usize, keys: u64, value_size: usize) -> Load {
-    Load {
+const fn load(conns: usize, depth: usize, keys: u64, value_size: usize) -> LoadSpec {
+    LoadSpec {
         conns,
         depth,
         keys,
         value_size,
         reads: None,
-        dist: Dist::Uniform,
+        dist: Distribution::Uniform,
         read_mode: None,
-        spread: Spread::All,
-        fixed: false,
+        spread: ServerSelection::All,
+        unscaled: false,
         rate: 0.0,
-        harm: None,
-        writes: Writes::Update,
+        fault_kind: None,
+        writes: WriteKind::Update,
         key_size: None,
         watchers: None,
     }
@@ -25,513 +25,536 @@ const fn load(conns: usize, depth: usize, keys: u64, value_size: usize) -> Load 
 
 const LINEARIZABLE: ReadMode = ReadMode::Linearizable;
 const LOCAL: ReadMode = ReadMode::Local;
-const ZK10: &str = "Hunt et al., ZooKeeper, USENIX ATC 2010, section 5";
-const SMOKE: &str = "phunt/zk-smoketest";
-const ETCD: &str = "etcd docs, op-guide/performance (3.2.0, 3 x 8 vCPU)";
-const TOOL: &str = "etcd-io/etcd, tools/benchmark";
-const DBT: &str = "etcd-io/dbtester (3 x 16 vCPU)";
-const YCSB: &str = "brianfrankcooper/YCSB, workloads/";
-const K8S: &str = "kubernetes/apiserver, etcd robustness tests";
-const KEEPER: &str = "ClickHouse/ClickHouse, programs/keeper-bench";
-const OURS: &str = "ours";
-pub const NONE: &str = "-";
+const SOURCE_ZK10: &str = "Hunt et al., ZooKeeper, USENIX ATC 2010, section 5";
+const SOURCE_SMOKETEST: &str = "phunt/zk-smoketest";
+const SOURCE_ETCD_DOCS: &str = "etcd docs, op-guide/performance (3.2.0, 3 x 8 vCPU)";
+const SOURCE_ETCD_BENCH: &str = "etcd-io/etcd, tools/benchmark";
+const SOURCE_DBTESTER: &str = "etcd-io/dbtester (3 x 16 vCPU)";
+const SOURCE_YCSB: &str = "brianfrankcooper/YCSB, workloads/";
+const SOURCE_K8S: &str = "kubernetes/apiserver, etcd robustness tests";
+const SOURCE_KEEPER: &str = "ClickHouse/ClickHouse, programs/keeper-bench";
+const SOURCE_QUORATE: &str = "ours";
+pub const UNPUBLISHED: &str = "-";
 
 const fn entry(
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     source: &'static str,
     published: &'static str,
-    how: How,
+    kind: WorkloadKind,
 ) -> Workload {
-    Workload { name, what, source, published, how }
+    Workload { name, description, source, published, kind }
 }
 
-const ZK10_LOAD: Load = load(250, 100, 10_000, 1024).mode(LOCAL);
-const ETCD_ONE: Load = load(1, 1, 10_000, 256);
-const ETCD_MANY: Load = load(100, 10, 100_000, 256);
-const YCSB_LOAD: Load = load(100, 1, 100_000, 1000).dist(Dist::Zipfian);
-/// Nine writers with one write outstanding each: the load of `scripts/bench failover`.
-const NINE: Load = load(9, 1, 1000, 100).reads(0.0).fixed();
+const ZK10_LOAD: LoadSpec = load(250, 100, 10_000, 1024).read_mode(LOCAL);
+const ETCD_ONE_CLIENT: LoadSpec = load(1, 1, 10_000, 256);
+const ETCD_MANY_CLIENTS: LoadSpec = load(100, 10, 100_000, 256);
+const YCSB_LOAD: LoadSpec = load(100, 1, 100_000, 1000).dist(Distribution::Zipfian);
+/// The load of `scripts/bench failover`: nine writers with one outstanding write each.
+const FAILOVER_LOAD: LoadSpec = load(9, 1, 1000, 100).reads(0.0).unscaled();
 
-pub const ALL: &[Workload] = &[
+pub const WORKLOADS: &[Workload] = &[
     entry(
         "zk10-ratio",
         "250 clients, 100 outstanding each, 1 KB; the share of reads is swept with --reads",
-        ZK10,
+        SOURCE_ZK10,
         "3 servers: 87k/s all reads, 21k/s all writes",
-        ZK10_LOAD.how(),
+        ZK10_LOAD.build(),
     ),
     entry(
         "zk10-leader",
         "zk10-ratio with all clients at the leader",
-        ZK10,
+        SOURCE_ZK10,
         "a figure only",
-        ZK10_LOAD.at_leader().how(),
+        ZK10_LOAD.at_leader().build(),
     ),
     entry(
         "zk10-create",
         "synchronous create of 1 KB, then its delete without waiting; --clients 1 or 10",
-        ZK10,
+        SOURCE_ZK10,
         "3 servers: 776/s one worker, 2,074/s ten",
-        How::Job(Job::Create, 10),
+        WorkloadKind::Job(Job::Create, 10),
     ),
     entry(
         "zk10-faults",
         "30 % writes; the followers, then the leader, are killed and come back (--cluster, --restart-cmd)",
-        ZK10,
+        SOURCE_ZK10,
         "5 servers: election under 200 ms, throughput never sampled as zero",
-        ZK10_LOAD.reads(70.0).harm(Harm::Each).how(),
+        ZK10_LOAD.reads(70.0).fault_kind(FaultKind::Each).build(),
     ),
     entry(
         "zkdoc-ratio",
         "910 clients, 1 KB; the share of reads is swept with --reads",
         "ZooKeeper overview page (3.2, 3 servers)",
         "about 23k/s at 0 %, 41k/s at 50 %, 88k/s at 100 % reads (read off a chart)",
-        load(910, 100, 10_000, 1024).mode(LOCAL).how(),
+        load(910, 100, 10_000, 1024).read_mode(LOCAL).build(),
     ),
     entry(
         "zklat-sync",
         "create, set, get, delete, then ephemerals: create, watch, delete; 1,000 nodes (full: 10,000) of 25 B, one at a time",
-        SMOKE,
+        SOURCE_SMOKETEST,
         "5 servers, 100 B: create 1.42 to 1.77 ms, set 1.35 to 1.41, get 0.19 to 0.22, delete 1.33 to 1.35",
-        How::Job(Job::Phases, 1),
+        WorkloadKind::Job(Job::Phases, 1),
     ),
     entry(
         "zklat-async",
         "the same, all requests of a phase at once (etcd: 100, Consul: 16)",
-        SMOKE,
-        NONE,
-        How::Job(Job::Flood, 1),
+        SOURCE_SMOKETEST,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Flood, 1),
     ),
     entry(
         "etcd-put-1",
         "one client at the leader, 256 B",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "583/s, 1.6 ms",
-        ETCD_ONE.reads(0.0).dist(Dist::Sequential).at_leader().how(),
+        ETCD_ONE_CLIENT.reads(0.0).dist(Distribution::Sequential).at_leader().build(),
     ),
     entry(
         "etcd-put-1k-leader",
         "1,000 clients on 100 connections at the leader, 256 B",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "44,341/s, 22 ms",
-        ETCD_MANY.reads(0.0).dist(Dist::Sequential).at_leader().how(),
+        ETCD_MANY_CLIENTS.reads(0.0).dist(Distribution::Sequential).at_leader().build(),
     ),
     entry(
         "etcd-put-1k-all",
         "1,000 clients on 100 connections, 256 B",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "50,104/s, 20 ms",
-        ETCD_MANY.reads(0.0).dist(Dist::Sequential).how(),
+        ETCD_MANY_CLIENTS.reads(0.0).dist(Distribution::Sequential).build(),
     ),
     entry(
         "etcd-get-1-lin",
         "one client, linearizable",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "1,353/s, 0.7 ms",
-        ETCD_ONE.reads(100.0).mode(LINEARIZABLE).how(),
+        ETCD_ONE_CLIENT.reads(100.0).read_mode(LINEARIZABLE).build(),
     ),
     entry(
         "etcd-get-1-ser",
         "one client, serializable",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "2,909/s, 0.3 ms",
-        ETCD_ONE.reads(100.0).mode(LOCAL).how(),
+        ETCD_ONE_CLIENT.reads(100.0).read_mode(LOCAL).build(),
     ),
     entry(
         "etcd-get-1k-lin",
         "1,000 clients on 100 connections, linearizable",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "141,578/s, 5.5 ms",
-        ETCD_MANY.reads(100.0).mode(LINEARIZABLE).how(),
+        ETCD_MANY_CLIENTS.reads(100.0).read_mode(LINEARIZABLE).build(),
     ),
     entry(
         "etcd-get-1k-ser",
         "1,000 clients on 100 connections, serializable",
-        ETCD,
+        SOURCE_ETCD_DOCS,
         "185,758/s, 2.2 ms",
-        ETCD_MANY.reads(100.0).mode(LOCAL).how(),
+        ETCD_MANY_CLIENTS.reads(100.0).read_mode(LOCAL).build(),
     ),
     entry(
         "etcd-guarded",
         "updates as Kubernetes writes them, 100 B: put if the revision is still the one seen last, else get; in one request (etcd, native)",
-        K8S,
-        NONE,
-        load(32, 32, 10_000, 100).reads(0.0).dist(Dist::Sequential).writes(Writes::Guard).fixed().how(),
+        SOURCE_K8S,
+        UNPUBLISHED,
+        load(32, 32, 10_000, 100)
+            .reads(0.0)
+            .dist(Distribution::Sequential)
+            .writes(WriteKind::Guard)
+            .unscaled()
+            .build(),
     ),
     entry(
         "etcd-txn-mixed",
         "transactions that read 100 records or write one, half and half unless --reads; keys and values of 256 B",
         "etcd-io/etcd, tools/benchmark and tools/rw-heatmaps",
-        NONE,
-        How::Job(Job::Mixed, 100),
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Mixed, 100),
     ),
     entry(
         "etcd-txn-put",
         "transactions that write one record; keys and values of 256 B (etcd, native)",
-        TOOL,
-        NONE,
-        How::Job(Job::TxnPut, 100),
+        SOURCE_ETCD_BENCH,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::TxnPut, 100),
     ),
     entry(
         "etcd-stm",
         "100 clients on 100 keys, 8 B: read a key, then write it if it has not changed, else try again",
-        TOOL,
-        NONE,
-        load(100, 1, 100, 8).reads(0.0).writes(Writes::Rmw).how(),
+        SOURCE_ETCD_BENCH,
+        UNPUBLISHED,
+        load(100, 1, 100, 8).reads(0.0).writes(WriteKind::Rmw).build(),
     ),
     entry(
         "etcd-watch",
         "puts of 32 B at full speed, and ten --watchers that each receive all of them: see events_per_s (etcd, native)",
-        TOOL,
-        NONE,
-        load(100, 10, 10_000, 32).reads(0.0).watchers(10).how(),
+        SOURCE_ETCD_BENCH,
+        UNPUBLISHED,
+        load(100, 10, 10_000, 32).reads(0.0).watchers(10).build(),
     ),
     entry(
         "etcd-watch-latency",
         "100 watchers of one key, 100 puts/s of 32 B: from each put to each watcher",
-        TOOL,
-        NONE,
-        How::Job(Job::Wake, 100),
+        SOURCE_ETCD_BENCH,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Wake, 100),
     ),
     entry(
         "etcd-lease-keepalive",
         "one lease (zk: session) per client, kept alive in a loop, by --clients",
-        TOOL,
-        NONE,
-        How::Job(Job::Keep, 100),
+        SOURCE_ETCD_BENCH,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Keep, 100),
     ),
     entry(
         "dbt-write-sweep",
         "creates (zk) or puts of new keys, each key once, 1 KB, by --clients 1 to 1,000",
-        DBT,
+        SOURCE_DBTESTER,
         "2017Q2, read off a chart, at 10/100/1,000: etcd 1.8k/10.7k/36.1k, ZooKeeper 2.9k/17.8k/12.5k, \
          Consul 1.7k/7.7k/5.8k",
-        load(1000, 1, 1_000_000, 1024).reads(0.0).writes(Writes::Insert).how(),
+        load(1000, 1, 1_000_000, 1024).reads(0.0).writes(WriteKind::Insert).build(),
     ),
     entry(
         "dbt-write-best",
         "each key created once, 1 KB, by as many clients as were best for etcd; 700 for ZooKeeper, 500 for Consul: --clients",
-        DBT,
+        SOURCE_DBTESTER,
         "2018Q1: etcd 3.3.0 35,258/s, ZooKeeper 3.5.3-beta 16,842/s, Consul 1.0.2 5,588/s",
-        load(1000, 1, 1_000_000, 1024).reads(0.0).writes(Writes::Insert).how(),
+        load(1000, 1, 1_000_000, 1024).reads(0.0).writes(WriteKind::Insert).build(),
     ),
     entry(
         "dbt-write-qps",
         "100 clients, each key created once, 1 KB, at 1,000/s",
-        DBT,
+        SOURCE_DBTESTER,
         "2017Q2, mean: etcd 4.6 ms, ZooKeeper 2.8 ms, Consul 49.6 ms",
-        load(100, 1, 1_000_000, 1024).reads(0.0).writes(Writes::Insert).rate(1000.0).how(),
+        load(100, 1, 1_000_000, 1024).reads(0.0).writes(WriteKind::Insert).rate(1000.0).build(),
     ),
     entry(
         "dbt-write-3m",
         "1,000 clients (ZooKeeper, Consul: --clients 500), each key created once, 1 KB; three million in all: choose --secs",
-        DBT,
+        SOURCE_DBTESTER,
         "2017Q1: etcd 3.1 21,738/s, ZooKeeper 3.4.9 906/s, Consul 0.7.4 1,270/s",
-        load(1000, 1, 3_000_000, 1024).reads(0.0).writes(Writes::Insert).how(),
+        load(1000, 1, 3_000_000, 1024).reads(0.0).writes(WriteKind::Insert).build(),
     ),
     entry(
         "dbt-read-best",
         "1,000 clients (ZooKeeper 700, Consul 500: --clients) read one key, linearizable",
-        DBT,
+        SOURCE_DBTESTER,
         "2017Q2: etcd 117,348/s, ZooKeeper 89,830/s, Consul 70,124/s",
-        load(1000, 1, 1, 1024).reads(100.0).mode(LINEARIZABLE).how(),
+        load(1000, 1, 1, 1024).reads(100.0).read_mode(LINEARIZABLE).build(),
     ),
     entry(
         "dbt-write-1k",
         "1,000 clients, each key created once, 1 KB",
-        DBT,
+        SOURCE_DBTESTER,
         "etcd 3.1 27,390/s, ZooKeeper 3.4.9 16,854/s, Consul 0.7.4 8,588/s",
-        load(1000, 1, 1_000_000, 1024).reads(0.0).writes(Writes::Insert).how(),
+        load(1000, 1, 1_000_000, 1024).reads(0.0).writes(WriteKind::Insert).build(),
     ),
     entry(
         "dbt-write-1",
         "one client, each key created once, 1 KB",
-        DBT,
+        SOURCE_DBTESTER,
         "etcd 3.3.0 571/s, ZooKeeper 3.5.3-beta 517/s",
-        load(1, 1, 100_000, 1024).reads(0.0).writes(Writes::Insert).how(),
+        load(1, 1, 100_000, 1024).reads(0.0).writes(WriteKind::Insert).build(),
     ),
     entry(
         "dbt-read-1k",
         "1,000 clients read one key, linearizable",
-        DBT,
-        NONE,
-        load(1000, 1, 1, 1024).reads(100.0).mode(LINEARIZABLE).how(),
+        SOURCE_DBTESTER,
+        UNPUBLISHED,
+        load(1000, 1, 1, 1024).reads(100.0).read_mode(LINEARIZABLE).build(),
     ),
     entry(
         "kb-read",
         "20 lists, 2 creates, 2 sets, 75 multis of ten gets (of 99); small nodes",
-        KEEPER,
-        NONE,
-        How::Job(Job::Lists, 30),
+        SOURCE_KEEPER,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Lists, 30),
     ),
     entry(
         "kb-write70",
         "20 lists, 5 creates, 5 sets, 70 multis of two writes, creates and sets alike",
-        KEEPER,
-        NONE,
-        How::Job(Job::Multis, 30),
+        SOURCE_KEEPER,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Multis, 30),
     ),
-    entry("ycsb-a", "50 % reads, zipfian, 1 KB", YCSB, NONE, YCSB_LOAD.reads(50.0).how()),
-    entry("ycsb-b", "95 % reads, zipfian, 1 KB", YCSB, NONE, YCSB_LOAD.reads(95.0).how()),
-    entry("ycsb-c", "100 % reads, zipfian, 1 KB", YCSB, NONE, YCSB_LOAD.reads(100.0).how()),
+    entry("ycsb-a", "50 % reads, zipfian, 1 KB", SOURCE_YCSB, UNPUBLISHED, YCSB_LOAD.reads(50.0).build()),
+    entry("ycsb-b", "95 % reads, zipfian, 1 KB", SOURCE_YCSB, UNPUBLISHED, YCSB_LOAD.reads(95.0).build()),
+    entry("ycsb-c", "100 % reads, zipfian, 1 KB", SOURCE_YCSB, UNPUBLISHED, YCSB_LOAD.reads(100.0).build()),
     entry(
         "ycsb-d",
         "95 % reads of the latest, 5 % inserts, 1 KB",
-        YCSB,
-        NONE,
-        YCSB_LOAD.reads(95.0).dist(Dist::Latest).writes(Writes::Insert).how(),
+        SOURCE_YCSB,
+        UNPUBLISHED,
+        YCSB_LOAD.reads(95.0).dist(Distribution::Latest).writes(WriteKind::Insert).build(),
     ),
     entry(
         "ycsb-e",
         "95 % scans of 1 to 100 keys, 5 % inserts; zipfian, 1 KB (zk: children and gets; Consul: recurse over 100)",
-        YCSB,
-        NONE,
-        YCSB_LOAD.reads(95.0).writes(Writes::ScanInsert).how(),
+        SOURCE_YCSB,
+        UNPUBLISHED,
+        YCSB_LOAD.reads(95.0).writes(WriteKind::ScanInsert).build(),
     ),
     entry(
         "ycsb-f",
         "50 % reads, 50 % reads that are followed by a write if nobody else wrote meanwhile; zipfian, 1 KB",
-        YCSB,
-        NONE,
-        YCSB_LOAD.reads(50.0).writes(Writes::Rmw).how(),
+        SOURCE_YCSB,
+        UNPUBLISHED,
+        YCSB_LOAD.reads(50.0).writes(WriteKind::Rmw).build(),
     ),
     entry(
         "consul-bench",
         "64 connections, one key, 36 B; puts, or gets with --reads 100",
         "hashicorp/consul, bench/results-0.7.1.md (3 x 8 cores)",
         "put 3,780/s, p99 48.9 ms; get 7,525/s, p99 22.8 ms",
-        load(64, 1, 1, 36).how(),
+        load(64, 1, 1, 36).build(),
     ),
     entry(
         "consul-catalog",
         "--clients instances that register and deregister, each in turn (consul)",
         "hashicorp/consul, docs, architecture/scale",
-        NONE,
-        How::Job(Job::Catalog, 100),
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Catalog, 100),
     ),
     entry(
         "consul-register",
         "the same, each with a check (consul)",
-        OURS,
-        NONE,
-        How::Job(Job::Register, 100),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Register, 100),
     ),
     entry(
         "consul-ttl",
         "--clients checks with a TTL of 30 s on 100 connections, each renewed every 10 s on schedule (consul)",
-        OURS,
-        NONE,
-        How::Job(Job::Checks, 10_000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Checks, 10_000),
     ),
     entry(
         "consul-fanout",
         "--clients blocking queries for one service's health, spread over the servers; one of ten instances fails or recovers each second (consul)",
-        OURS,
-        NONE,
-        How::Job(Job::Fails, 10_000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Fails, 10_000),
     ),
     entry(
         "consul-scale-10k",
         "--clients nodes with 17 instances each, and as many blocking queries for one more service, an instance of which leaves or comes back each second; published with 10,000 (consul)",
         "hashicorp/consul-global-scale-benchmark (5 servers, 10,000 virtual machines)",
         "under 1 s until all know",
-        How::Job(Job::Leaves, 1000),
+        WorkloadKind::Job(Job::Leaves, 1000),
     ),
     entry(
         "consul-services",
         "--clients services with three checks each: until all are registered, and the memory that they take (consul)",
-        OURS,
-        NONE,
-        How::Job(Job::Services, 5000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Services, 5000),
     ),
     entry(
         "consul-vigil",
         "beside a fail-over, at servers that live (--spread followers): does a session end early, or a check flap, whose owner speaks? --clients of both (consul)",
-        OURS,
-        NONE,
-        How::Job(Job::Flaps, 100),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Flaps, 100),
     ),
     entry(
         "consul-watch",
         "--clients blocking queries (watches) of one key, 100 puts/s: from the oldest unseen put to the wake",
         "hashicorp/consul, docs",
-        NONE,
-        How::Job(Job::Wake, 100),
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Wake, 100),
     ),
     entry(
         "k8s-mix",
         "2 kB objects; half of the clients write on revisions seen last (90 updates, 5 deletes, 5 creates), half list, watch and get (etcd, native)",
-        K8S,
-        NONE,
-        How::Job(Job::Kube, 100),
+        SOURCE_K8S,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Kube, 100),
     ),
     entry(
         "k8s-churn",
         "60 creates and 40 deletes of 2 kB objects on revisions seen last (etcd, native)",
-        K8S,
-        NONE,
-        How::Job(Job::KubeChurn, 100),
+        SOURCE_K8S,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::KubeChurn, 100),
     ),
     entry(
         "k8s-events",
         "creates of 1 kB, each under a lease that up to 1,000 share (etcd)",
-        K8S,
-        NONE,
-        How::Job(Job::KubeEvents, 100),
+        SOURCE_K8S,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::KubeEvents, 100),
     ),
     entry(
         "k8s-leases",
         "a million nodes renew their Lease objects: keys of 60 B, values of 350 B, put if the revision is still the one seen last; one client is told of all (etcd, native)",
-        K8S,
-        NONE,
+        SOURCE_K8S,
+        UNPUBLISHED,
         load(32, 32, 1_000_000, 350)
             .reads(0.0)
-            .dist(Dist::Sequential)
-            .writes(Writes::Guard)
+            .dist(Distribution::Sequential)
+            .writes(WriteKind::Guard)
             .key_size(60)
             .watchers(1)
-            .how(),
+            .build(),
     ),
     entry(
         "k8s-list-storm",
         "1,000 objects (full: 100,000) of 2 kB, all listed once a second, by stream and in pages in turn; one more reader asks and stands still (etcd)",
-        K8S,
-        NONE,
-        How::Job(Job::KubeLists, 32),
+        SOURCE_K8S,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::KubeLists, 32),
     ),
     entry(
         "lock-chain",
         "--clients contenders on one lock, hold 0, each watches the one before it (numbers by the client)",
-        OURS,
-        NONE,
-        How::Job(Job::Chain, 100),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Chain, 100),
     ),
     entry(
         "lock-herd",
         "--clients contenders on one lock, all watch one key; released when all wait",
-        OURS,
-        NONE,
-        How::Job(Job::Herd, 100),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Herd, 100),
     ),
     entry(
         "elect",
         "--clients candidates; the holder resigns, or dies and its session of 5 s runs out (Consul: resigns)",
-        OURS,
-        NONE,
-        How::Job(Job::Elect, 10),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Elect, 10),
     ),
     entry(
         "fanout",
         "one key, --clients watchers spread over the servers, a write of 256 B each second; etcd: several on each of --connections",
-        OURS,
-        NONE,
-        How::Job(Job::Fanout, 1000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Fanout, 1000),
     ),
     entry(
         "discover",
         "--clients instances, ten a service, with heartbeats every 3 s for a TTL of 10 s; a subscriber each; 10 changes/s: until it is told",
-        OURS,
-        NONE,
-        How::Job(Job::Discover, 1000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Discover, 1000),
     ),
     entry(
         "session-churn",
         "connect, one ephemeral, close, by --clients at a time (zk)",
-        OURS,
-        NONE,
-        How::Job(Job::Churn, 100),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Churn, 100),
     ),
     entry(
         "expire-mass",
         "--clients sessions x 10 ephemerals, half of them cut at once; others write 1,000/s (zk)",
-        OURS,
-        NONE,
-        How::Job(Job::Expire, 10_000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Expire, 10_000),
     ),
     entry(
         "lease-renew",
         "--clients leases on 100 connections, each renewed every 3 s on schedule (etcd)",
-        OURS,
-        NONE,
-        How::Job(Job::Renew, 10_000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Renew, 10_000),
     ),
     entry(
         "lease-lapse",
         "--clients leases with 10 keys each run out at once; others write 1,000/s (etcd)",
-        OURS,
-        NONE,
-        How::Job(Job::Lapse, 10_000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Lapse, 10_000),
     ),
     entry(
         "lease-lapse-large",
         "the same with 1,000 keys on each lease, as with the events of Kubernetes (etcd)",
-        K8S,
-        NONE,
-        How::Job(Job::LapseLarge, 10),
+        SOURCE_K8S,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::LapseLarge, 10),
     ),
     entry(
         "vigil",
         "beside a fail-over: watchers that go on elsewhere, and --clients leases: is an event missed, or told twice, or does a lease end early? (etcd)",
-        OURS,
-        NONE,
-        How::Job(Job::Vigil, 100),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Vigil, 100),
     ),
     entry(
         "reconnect-storm",
         "--clients sessions or leases over all servers, a follower is killed (--cluster): until 99 % go on elsewhere",
-        OURS,
-        NONE,
-        How::Job(Job::Storm, 3000),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Storm, 3000),
     ),
     entry(
         "failover-kill",
         "nine writers; with --fault kill --fault-at S the leader is killed",
-        OURS,
+        SOURCE_QUORATE,
         "ZooKeeper elects in under 200 ms (its paper of 2010)",
-        NINE.how(),
+        FAILOVER_LOAD.build(),
     ),
-    entry("failover-pause", "the same with --fault pause: the leader is stopped", OURS, NONE, NINE.how()),
+    entry(
+        "failover-pause",
+        "the same with --fault pause: the leader is stopped",
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        FAILOVER_LOAD.build(),
+    ),
     entry(
         "rolling",
         "nine writers; all servers are stopped and started in turn (--cluster, --restart-cmd)",
-        OURS,
-        NONE,
-        NINE.harm(Harm::Roll).how(),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        FAILOVER_LOAD.fault_kind(FaultKind::Roll).build(),
     ),
     entry(
         "restart-log",
         "a log of --secs of writes, all servers killed, then --restart-cmd: until it reads and writes",
-        OURS,
-        NONE,
-        How::Job(Job::Restart, 32),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Restart, 32),
     ),
     entry(
         "restart-snap",
         "the same, and --snapshot-cmd has every server take a snapshot before they are killed (ZooKeeper, etcd: by count alone)",
-        OURS,
-        NONE,
-        How::Job(Job::Restart, 32),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        WorkloadKind::Job(Job::Restart, 32),
     ),
     entry(
         "catchup-log",
         "1,000 writes/s at the leader; a follower is away for --pause-secs: until it is in sync (--cluster, --restart-cmd)",
-        OURS,
+        SOURCE_QUORATE,
         "etcd docs: 100 MB in 15 s at 10 MB/s",
-        load(9, 16, 1000, 1024).reads(0.0).rate(1000.0).fixed().at_leader().harm(Harm::Away).how(),
+        load(9, 16, 1000, 1024)
+            .reads(0.0)
+            .rate(1000.0)
+            .unscaled()
+            .at_leader()
+            .fault_kind(FaultKind::Away)
+            .build(),
     ),
     entry(
         "catchup-snap",
         "the same, with a --restart-cmd that wipes the follower's data first and has it join again",
-        OURS,
-        NONE,
-        load(9, 16, 1000, 1024).reads(0.0).rate(1000.0).fixed().at_leader().harm(Harm::Away).how(),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        load(9, 16, 1000, 1024)
+            .reads(0.0)
+            .rate(1000.0)
+            .unscaled()
+            .at_leader()
+            .fault_kind(FaultKind::Away)
+            .build(),
     ),
     entry(
         "compact-load",
         "1,000 operations/s, half of them writes, while --fault-cmd compacts at --fault-at: p99.9 before and after (not ZooKeeper: no request compacts it)",
-        OURS,
-        NONE,
-        load(9, 16, 10_000, 1024).reads(50.0).rate(1000.0).fixed().how(),
+        SOURCE_QUORATE,
+        UNPUBLISHED,
+        load(9, 16, 10_000, 1024).reads(50.0).rate(1000.0).unscaled().build(),
     ),
 ];

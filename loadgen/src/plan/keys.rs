@@ -1,4 +1,4 @@
-//! Chooses the next key. The same seed gives the same keys.
+//! Key distributions. The sequence of keys is deterministic for a given seed.
 
 use clap::ValueEnum;
 use quorate_base::Rng;
@@ -6,28 +6,28 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Dist {
+pub enum Distribution {
     /// All keys are equally likely.
     Uniform,
-    /// Few keys are used often (YCSB's constant 0.99); they are scattered over the key space.
+    /// A few hot keys, scattered over the key space, get most requests (YCSB's constant 0.99).
     Zipfian,
-    /// Writes go to one key after the other, reads mostly to those written last.
+    /// Writes are sequential, and reads favour the most recently written keys.
     Latest,
-    /// One key after the other.
+    /// Keys are used in ascending order.
     Sequential,
 }
 
 const THETA: f64 = 0.99;
 
-/// Ranks from 0, rank 0 the most frequent: Gray et al., "Quickly generating billion-record synthetic databases", as in
-/// YCSB.
+/// Generates Zipf-distributed ranks, where rank 0 is the most frequent. Like YCSB, it follows Gray et al., "Quickly generating
+/// billion-record synthetic databases".
 #[derive(Clone, Debug)]
 struct Zipf {
     items: u64,
     zeta: f64,
     alpha: f64,
     eta: f64,
-    second: f64,
+    zeta2: f64,
 }
 
 impl Zipf {
@@ -39,67 +39,74 @@ impl Zipf {
             zeta,
             alpha: 1.0 / (1.0 - THETA),
             eta: (1.0 - (2.0 / items as f64).powf(1.0 - THETA)) / (1.0 - zeta2 / zeta),
-            second: zeta2,
+            zeta2,
         }
     }
 
     fn rank(&self, rng: &mut Rng) -> u64 {
-        let unit = rng.unit();
-        let scaled = unit * self.zeta;
+        let uniform = rng.next_f64();
+        let scaled = uniform * self.zeta;
         if scaled < 1.0 {
             return 0;
         }
-        if scaled < self.second {
+        if scaled < self.zeta2 {
             return 1.min(self.items - 1);
         }
-        let rank = self.items as f64 * (self.eta * unit - self.eta + 1.0).powf(self.alpha);
+        let rank = self.items as f64 * (self.eta * uniform - self.eta + 1.0).powf(self.alpha);
         (rank as u64).min(self.items - 1)
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct Picker {
-    dist: Dist,
-    keys: u64,
+pub struct KeyPicker {
+    dist: Distribution,
+    key_count: u64,
     zipf: Option<Zipf>,
     /// The last key written, for `Latest`; the last key used, for `Sequential`.
-    last: u64,
+    last_key: u64,
     stride: u64,
 }
 
-impl Picker {
-    /// For generator `part` of `parts`. Sequential generators divide the keys, so that none is written twice.
-    pub fn new(dist: Dist, keys: u64, part: u64, parts: u64) -> Picker {
-        assert!(keys > 0);
-        let zipf = matches!(dist, Dist::Zipfian | Dist::Latest).then(|| Zipf::new(keys));
-        Picker { dist, keys, zipf, last: (keys + part).wrapping_sub(parts), stride: parts }
+impl KeyPicker {
+    /// Creates the picker for generator `shard` of `shard_count`. Sequential pickers interleave their keys, so that one pass uses
+    /// each key once.
+    pub fn new(dist: Distribution, key_count: u64, shard: u64, shard_count: u64) -> KeyPicker {
+        assert!(key_count > 0);
+        let zipf = matches!(dist, Distribution::Zipfian | Distribution::Latest).then(|| Zipf::new(key_count));
+        KeyPicker {
+            dist,
+            key_count,
+            zipf,
+            last_key: (key_count + shard).wrapping_sub(shard_count),
+            stride: shard_count,
+        }
     }
 
-    pub fn keys(&self) -> u64 {
-        self.keys
+    pub fn key_count(&self) -> u64 {
+        self.key_count
     }
 
-    /// Draws a rank if the distribution has ranks, else returns 0.
+    /// Samples a Zipf rank, or returns 0 if the distribution is not Zipf-based.
     pub fn rank(&self, rng: &mut Rng) -> u64 {
         self.zipf.as_ref().map_or(0, |zipf| zipf.rank(rng))
     }
 
-    pub fn pick(&mut self, write: bool, rng: &mut Rng) -> u64 {
+    pub fn pick(&mut self, is_write: bool, rng: &mut Rng) -> u64 {
         match (self.dist, &self.zipf) {
-            (Dist::Zipfian, Some(zipf)) => scatter(zipf.rank(rng)) % self.keys,
-            (Dist::Latest, Some(zipf)) if !write => {
-                (self.last % self.keys + self.keys - zipf.rank(rng)) % self.keys
+            (Distribution::Zipfian, Some(zipf)) => scatter(zipf.rank(rng)) % self.key_count,
+            (Distribution::Latest, Some(zipf)) if !is_write => {
+                (self.last_key % self.key_count + self.key_count - zipf.rank(rng)) % self.key_count
             }
-            (Dist::Uniform, _) => rng.below(self.keys),
+            (Distribution::Uniform, _) => rng.below(self.key_count),
             _ => {
-                self.last = self.last.wrapping_add(self.stride);
-                self.last % self.keys
+                self.last_key = self.last_key.wrapping_add(self.stride);
+                self.last_key % self.key_count
             }
         }
     }
 }
 
-/// Separates popular ranks, since neighbouring keys may share a page or a parent.
+/// Hashes a rank, so that hot keys are not neighbours that share a page or a parent.
 fn scatter(rank: u64) -> u64 {
     let z = (rank.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ (rank >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 8
@@ -109,25 +116,25 @@ fn scatter(rank: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn counts(dist: Dist, write: bool) -> Vec<u64> {
-        let mut picker = Picker::new(dist, 100, 0, 1);
+    fn counts(dist: Distribution, is_write: bool) -> Vec<u64> {
+        let mut picker = KeyPicker::new(dist, 100, 0, 1);
         let mut rng = Rng::new(7);
         let mut counts = vec![0; 100];
         for _ in 0..100_000 {
-            counts[picker.pick(write, &mut rng) as usize] += 1;
+            counts[picker.pick(is_write, &mut rng) as usize] += 1;
         }
         counts
     }
 
     #[test]
     fn uniform_draws_all_keys_equally_often() {
-        let counts = counts(Dist::Uniform, false);
+        let counts = counts(Distribution::Uniform, false);
         assert!(counts.iter().all(|&count| (800..1200).contains(&count)), "{counts:?}");
     }
 
     #[test]
     fn zipfian_draws_the_first_rank_with_the_expected_frequency() {
-        let mut counts = counts(Dist::Zipfian, false);
+        let mut counts = counts(Distribution::Zipfian, false);
         counts.sort_unstable();
         // 1 / zeta(100, 0.99) is 0.189.
         assert!((18_400..19_400).contains(&counts[99]), "{counts:?}");
@@ -137,24 +144,24 @@ mod tests {
     #[test]
     fn sequential_parts_cover_all_keys_without_overlap() {
         let mut rng = Rng::new(1);
-        let mut seen = vec![0; 12];
-        for part in 0..3 {
-            let mut picker = Picker::new(Dist::Sequential, 12, part, 3);
+        let mut hits = vec![0; 12];
+        for shard in 0..3 {
+            let mut picker = KeyPicker::new(Distribution::Sequential, 12, shard, 3);
             for _ in 0..4 {
-                seen[picker.pick(true, &mut rng) as usize] += 1;
+                hits[picker.pick(true, &mut rng) as usize] += 1;
             }
         }
-        assert_eq!(seen, vec![1; 12]);
+        assert_eq!(hits, vec![1; 12]);
     }
 
     #[test]
     fn latest_reads_near_the_last_write() {
-        let mut picker = Picker::new(Dist::Latest, 1000, 0, 1);
+        let mut picker = KeyPicker::new(Distribution::Latest, 1000, 0, 1);
         let mut rng = Rng::new(3);
         for _ in 0..501 {
             picker.pick(true, &mut rng);
         }
-        let near = (0..1000).filter(|_| (450..=500).contains(&picker.pick(false, &mut rng))).count();
-        assert!(near > 500, "{near}");
+        let near_count = (0..1000).filter(|_| (450..=500).contains(&picker.pick(false, &mut rng))).count();
+        assert!(near_count > 500, "{near_count}");
     }
 }

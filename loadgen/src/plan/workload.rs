@@ -1,112 +1,112 @@
-//! Workloads by name: what was published, by whom, and how it is replayed. Published figures are context, not a
-//! comparison: hardware differs by a decade. The list itself is in `catalogue`.
+//! Types for predefined workloads, many of which reproduce a published benchmark. Published results are context only, because the
+//! hardware differs by a decade. The workloads themselves are in `catalogue`.
 
 use std::fmt::Write;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-pub use crate::plan::catalogue::ALL;
-use crate::plan::catalogue::NONE;
-use crate::plan::keys::Dist;
-use crate::words::{Harm, Job, ReadMode, Spread, Writes};
+use crate::plan::catalogue::UNPUBLISHED;
+pub use crate::plan::catalogue::WORKLOADS;
+use crate::plan::keys::Distribution;
+use crate::types::{FaultKind, Job, ReadMode, ServerSelection, WriteKind};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scale {
-    /// A tenth of the connections and keys: three servers and loadgen on one small host
+    /// A tenth of the connections and keys, so that three servers and loadgen fit on one small host
     Small,
-    /// As published
+    /// The size of the published benchmark
     Full,
 }
 
-/// The load of a workload, in place of flags.
+/// The parameters of a predefined read/write workload. They replace the corresponding flags.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub struct LoadSpec {
     pub conns: usize,
     pub depth: usize,
     pub keys: u64,
     pub value_size: usize,
-    /// `None`: chosen with `--reads`.
+    /// The percentage of reads, or `None` to use `--reads`.
     pub reads: Option<f64>,
-    pub dist: Dist,
-    /// `None`: the default of the system's own clients.
+    pub dist: Distribution,
+    /// The read consistency, or `None` for the default of the system's own clients.
     pub read_mode: Option<ReadMode>,
-    pub spread: Spread,
-    /// The same at any scale.
-    pub fixed: bool,
-    /// Operations per second; 0: a closed loop.
+    pub spread: ServerSelection,
+    /// Whether `--scale` is ignored.
+    pub unscaled: bool,
+    /// Operations per second, or 0 for a closed loop.
     pub rate: f64,
-    pub harm: Option<Harm>,
-    pub writes: Writes,
-    /// `None`: the prefix, and as many digits as needed.
+    pub fault_kind: Option<FaultKind>,
+    pub writes: WriteKind,
+    /// The key length, or `None` for the default of `--key-size`.
     pub key_size: Option<usize>,
     pub watchers: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub enum How {
+pub enum WorkloadKind {
     /// Reads and writes of keys.
-    Load(Load),
+    LoadSpec(LoadSpec),
     /// A scripted workload, and its default number of clients.
     Job(Job, usize),
 }
 
 pub struct Workload {
     pub name: &'static str,
-    pub what: &'static str,
+    pub description: &'static str,
     pub source: &'static str,
     pub published: &'static str,
-    pub how: How,
+    pub kind: WorkloadKind,
 }
 
-impl Load {
-    pub const fn reads(self, percent: f64) -> Load {
-        Load { reads: Some(percent), ..self }
+impl LoadSpec {
+    pub const fn reads(self, percent: f64) -> LoadSpec {
+        LoadSpec { reads: Some(percent), ..self }
     }
 
-    pub const fn dist(self, dist: Dist) -> Load {
-        Load { dist, ..self }
+    pub const fn dist(self, dist: Distribution) -> LoadSpec {
+        LoadSpec { dist, ..self }
     }
 
-    pub const fn mode(self, mode: ReadMode) -> Load {
-        Load { read_mode: Some(mode), ..self }
+    pub const fn read_mode(self, mode: ReadMode) -> LoadSpec {
+        LoadSpec { read_mode: Some(mode), ..self }
     }
 
-    pub const fn at_leader(self) -> Load {
-        Load { spread: Spread::Leader, ..self }
+    pub const fn at_leader(self) -> LoadSpec {
+        LoadSpec { spread: ServerSelection::Leader, ..self }
     }
 
-    pub const fn writes(self, writes: Writes) -> Load {
-        Load { writes, ..self }
+    pub const fn writes(self, writes: WriteKind) -> LoadSpec {
+        LoadSpec { writes, ..self }
     }
 
-    pub const fn key_size(self, key_size: usize) -> Load {
-        Load { key_size: Some(key_size), ..self }
+    pub const fn key_size(self, key_size: usize) -> LoadSpec {
+        LoadSpec { key_size: Some(key_size), ..self }
     }
 
-    pub const fn watchers(self, watchers: usize) -> Load {
-        Load { watchers: Some(watchers), ..self }
+    pub const fn watchers(self, watchers: usize) -> LoadSpec {
+        LoadSpec { watchers: Some(watchers), ..self }
     }
 
-    pub const fn rate(self, rate: f64) -> Load {
-        Load { rate, ..self }
+    pub const fn rate(self, rate: f64) -> LoadSpec {
+        LoadSpec { rate, ..self }
     }
 
-    pub const fn harm(self, harm: Harm) -> Load {
-        Load { harm: Some(harm), ..self }
+    pub const fn fault_kind(self, fault_kind: FaultKind) -> LoadSpec {
+        LoadSpec { fault_kind: Some(fault_kind), ..self }
     }
 
-    pub const fn fixed(self) -> Load {
-        Load { fixed: true, ..self }
+    pub const fn unscaled(self) -> LoadSpec {
+        LoadSpec { unscaled: true, ..self }
     }
 
-    pub const fn how(self) -> How {
-        How::Load(self)
+    pub const fn build(self) -> WorkloadKind {
+        WorkloadKind::LoadSpec(self)
     }
 
-    pub fn scaled(mut self, scale: Scale) -> Load {
-        if scale == Scale::Small && !self.fixed {
+    pub fn scaled(mut self, scale: Scale) -> LoadSpec {
+        if scale == Scale::Small && !self.unscaled {
             self.conns = self.conns.div_ceil(10);
             self.keys = self.keys.div_ceil(10);
         }
@@ -114,60 +114,66 @@ impl Load {
     }
 }
 
-/// Workloads from the literature that are not replayed yet.
-const NOT_YET: &str = "zk10-bcast zk10-barrier zkdoc-faults zksmoke zklat-cores zkbrown zab-tput zab-lat etcd-demo-get \
+/// Known workloads that are not implemented yet.
+const UNIMPLEMENTED: &str = "zk10-bcast zk10-barrier zkdoc-faults zksmoke zklat-cores zkbrown zab-tput zab-lat etcd-demo-get \
     etcd-watch-mem etcd-rw-heatmap rk-create rk-mixed k8s-nodelease lock-many stm-lock queue config-blob failover-cut transfer disk-slow";
 
-pub fn find(name: &str) -> Result<How, String> {
-    match ALL.iter().find(|workload| workload.name == name).map(|workload| workload.how) {
-        Some(how) => Ok(how),
-        None if NOT_YET.split(' ').any(|known| known == name) => {
+pub fn find(name: &str) -> Result<WorkloadKind, String> {
+    match WORKLOADS.iter().find(|workload| workload.name == name).map(|workload| workload.kind) {
+        Some(kind) => Ok(kind),
+        None if UNIMPLEMENTED.split(' ').any(|candidate| candidate == name) => {
             Err(format!("workload {name} is not implemented yet"))
         }
         None => Err(format!("there is no workload {name}; `loadgen list` shows all")),
     }
 }
 
-/// The description of a workload.
-pub fn what(name: &str) -> Option<&'static str> {
-    ALL.iter().find(|workload| workload.name == name).map(|workload| workload.what)
+pub fn description(name: &str) -> Option<&'static str> {
+    WORKLOADS.iter().find(|workload| workload.name == name).map(|workload| workload.description)
 }
 
-/// The workload, if figures were published for it.
-pub fn published(name: &str) -> Option<&'static Workload> {
-    ALL.iter().find(|workload| workload.name == name && workload.published != NONE)
+/// Returns the workload with this name if it has published results.
+pub fn find_published(name: &str) -> Option<&'static Workload> {
+    WORKLOADS.iter().find(|workload| workload.name == name && workload.published != UNPUBLISHED)
 }
 
 pub fn list() -> String {
     let mut text = String::new();
-    for workload in ALL {
+    for workload in WORKLOADS {
         let _ = writeln!(text, "{}", workload.name);
-        let _ = writeln!(text, "    {}", workload.what);
-        let size = |scale: Scale, load: Load| {
+        let _ = writeln!(text, "    {}", workload.description);
+        let describe_size = |scale: Scale, load: LoadSpec| {
             let load = load.scaled(scale);
             let name = format!("{scale:?}").to_lowercase();
             format!("{name}: {} connections x {}, {} keys", load.conns, load.depth, load.keys)
         };
-        let _ = match workload.how {
-            How::Job(_, clients) => writeln!(text, "    {clients} clients unless --clients says otherwise"),
-            How::Load(load) if load.writes == Writes::Insert && load.reads == Some(0.0) => {
-                let all = load.scaled(Scale::Small);
-                let (small, full, depth) = (all.conns, load.conns, load.depth);
+        let _ = match workload.kind {
+            WorkloadKind::Job(_, clients) => {
+                writeln!(text, "    {clients} clients unless --clients says otherwise")
+            }
+            WorkloadKind::LoadSpec(load) if load.writes == WriteKind::Insert && load.reads == Some(0.0) => {
+                let small_load = load.scaled(Scale::Small);
+                let (small, full, depth) = (small_load.conns, load.conns, load.depth);
                 writeln!(
                     text,
                     "    small: {small} connections x {depth}; full: {full}; keys as they come, new in every run"
                 )
             }
-            How::Load(load) if load.fixed => {
-                writeln!(text, "    {}; full: the same", size(Scale::Small, load))
+            WorkloadKind::LoadSpec(load) if load.unscaled => {
+                writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
             }
-            How::Load(load) => {
-                writeln!(text, "    {}; {}", size(Scale::Small, load), size(Scale::Full, load))
+            WorkloadKind::LoadSpec(load) => {
+                writeln!(
+                    text,
+                    "    {}; {}",
+                    describe_size(Scale::Small, load),
+                    describe_size(Scale::Full, load)
+                )
             }
         };
         let _ = writeln!(text, "    source: {}; published: {}", workload.source, workload.published);
     }
-    let _ = writeln!(text, "not yet: {}", NOT_YET.replace(' ', ", "));
+    let _ = writeln!(text, "not yet: {}", UNIMPLEMENTED.replace(' ', ", "));
     text
 }
 
@@ -177,11 +183,15 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_the_small_scale_is_a_tenth() {
-        for (nth, workload) in ALL.iter().enumerate() {
-            assert!(ALL[nth + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
+        for (index, workload) in WORKLOADS.iter().enumerate() {
+            assert!(
+                WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name),
+                "{}",
+                workload.name
+            );
         }
         let small = |name: &str| match find(name).expect("replayed") {
-            How::Load(load) => load.scaled(Scale::Small),
+            WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
             other => panic!("{other:?}"),
         };
         let ratio = small("zk10-ratio");

@@ -1,4 +1,4 @@
-//! A run as JSON and as a table.
+//! Formats the result of a run as JSON or as a text table.
 
 use std::fmt::Write;
 
@@ -7,204 +7,231 @@ use serde_json::{Map, Value, json};
 
 use crate::check::verify::Report;
 use crate::clock::MILLI;
-use crate::cluster::procfs::{Machine, Usage};
+use crate::cluster::procfs::{MachineStats, Usage};
 use crate::load::ceiling;
-use crate::load::record::{Lane, Tally, code_name};
-use crate::load::run::Measured;
+use crate::load::record::{OpStats, Stats, code_name};
+use crate::load::run::Measurement;
 use crate::plan::{Phase, Plan};
 use crate::results;
-use crate::words::Harm;
+use crate::types::FaultKind;
 
-/// More late sends than this make a run invalid.
-const LATE_SHARE_MAX: f64 = 0.001;
-/// A client that used this much of its threads' time was the limit of the run.
-const CLIENT_SHARE_MAX: f64 = 0.95;
+/// A run is invalid if a larger fraction of its sends was late.
+const LATE_FRACTION_MAX: f64 = 0.001;
+/// The CPU utilization above which the client counts as the bottleneck of a run.
+const CLIENT_UTILIZATION_MAX: f64 = 0.95;
 
 /// The share of an open loop's rate that a system must complete to keep up.
-const KEEPS_UP: f64 = 0.99;
-const EDGE: u64 = 50 * MILLI;
+const KEEP_UP_RATIO: f64 = 0.99;
+const TAIL_MARGIN: u64 = 50 * MILLI;
 
-/// Times without an acknowledged write count as unavailable if they are longer than this.
-const UNAVAILABLE: u64 = 100 * MILLI;
+/// A gap between acknowledged writes counts as unavailability if it is longer than this.
+const UNAVAILABLE_THRESHOLD: u64 = 100 * MILLI;
 
-/// Problems that limit the validity of the figures.
+/// Problems that limit the validity of a run's results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Faults {
-    /// The client was at fault: the figures say nothing about the servers.
+pub struct Problems {
+    /// Problems of the client, because of which the results do not reflect the servers.
     pub invalid: Vec<String>,
-    /// Something failed: the figures cover only a part of what was asked for.
+    /// Failures because of which the results cover only part of the planned run.
     pub partial: Vec<String>,
-    /// The servers did less than an open loop asked for, so latencies are those of a queue that grows with the window.
-    /// That is a finding, not a failure.
-    pub behind: Vec<String>,
+    /// Open-loop rates that the servers did not sustain, so that latencies grow with the length of the run. A shortfall is a
+    /// valid result, not a failure.
+    pub shortfalls: Vec<String>,
 }
 
-pub fn faults(plan: &Plan, measured: &Measured) -> Faults {
-    let mut faults = Faults::default();
-    let late = late_share(measured);
-    if late > LATE_SHARE_MAX {
-        faults.invalid.push(format!(
+pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
+    let mut problems = Problems::default();
+    let late_fraction = late_share(measurement);
+    if late_fraction > LATE_FRACTION_MAX {
+        problems.invalid.push(format!(
             "{:.2} % of the sends were more than 1 ms late; on a host shared with the servers run `chrt -f 1 loadgen ...`",
-            late * 100.0
+            late_fraction * 100.0
         ));
     }
-    // An open loop polls its schedule all the time: it is busy, not late.
-    let busy = client_share(plan, measured);
-    if busy > CLIENT_SHARE_MAX && !plan.is_open() {
-        faults.invalid.push(format!(
+    // Exempt open loops. They poll their schedule continuously, so high CPU usage does not mean that they are late.
+    let utilization = client_utilization(plan, measurement);
+    if utilization > CLIENT_UTILIZATION_MAX && !plan.is_open_loop() {
+        problems.invalid.push(format!(
             "the client was the limit: it used {:.0} % of {}; add --threads",
-            busy * 100.0,
-            if plan.parts() == 1 { "its core".into() } else { format!("its {} cores", plan.parts()) }
+            utilization * 100.0,
+            if plan.total_threads() == 1 {
+                "its core".into()
+            } else {
+                format!("its {} cores", plan.total_threads())
+            }
         ));
     }
-    if let Some(Err(why)) = &measured.fault {
-        faults.partial.push(format!("the fault was not injected: {why}"));
+    if let Some(Err(reason)) = &measurement.fault {
+        problems.partial.push(format!("the fault was not injected: {reason}"));
     }
-    if measured.total.ok() == 0 {
-        faults.partial.push("no operation succeeded".into());
-    } else if measured.series.last().is_some_and(|second| second.ops == 0) && expects_every_second(plan) {
-        faults.partial.push("nothing succeeded in the last second".into());
+    if measurement.total.ok() == 0 {
+        problems.partial.push("no operation succeeded".into());
+    } else if measurement.series.last().is_some_and(|second| second.ops == 0)
+        && expects_ops_every_second(plan)
+    {
+        problems.partial.push("nothing succeeded in the last second".into());
     }
-    if let (Some(why), Some(trouble)) = (faults.partial.last_mut(), &measured.last_trouble) {
-        why.push_str(&format!("; last trouble: {trouble}"));
+    if let (Some(reason), Some(error)) = (problems.partial.last_mut(), &measurement.last_error) {
+        reason.push_str(&format!("; last trouble: {error}"));
     }
-    faults.partial.extend(measured.notes.iter().cloned());
-    faults.behind = behind(plan, measured);
-    faults
+    problems.partial.extend(measurement.notes.iter().cloned());
+    problems.shortfalls = rate_shortfalls(plan, measurement);
+    problems
 }
 
-/// The operations a second that a system must complete, in a window, to keep up with a rate. Those of the last `edge`
-/// nanoseconds may still be outstanding at the end, which matters in a short window.
-pub fn keeps_up_from(rate: f64, secs: f64, edge: u64) -> f64 {
-    rate * (KEEPS_UP - edge.min(EDGE) as f64 / 1e9 / secs)
+/// Returns the throughput that counts as sustaining `rate` in a window of `secs`. It allows the operations of the last `margin`
+/// nanoseconds to be outstanding at the end, which matters in a short window.
+pub fn min_sustained_rate(rate: f64, secs: f64, margin: u64) -> f64 {
+    rate * (KEEP_UP_RATIO - margin.min(TAIL_MARGIN) as f64 / 1e9 / secs)
 }
 
-fn behind(plan: &Plan, measured: &Measured) -> Vec<String> {
-    let one = |rate: f64, secs: f64, tally: &Tally| {
-        let done = tally.ok() as f64 / secs;
-        // Starts are random: allow for four standard deviations.
-        let chance = if plan.poisson { 4.0 * (rate / secs).sqrt() } else { 0.0 };
-        (done < keeps_up_from(rate, secs, EDGE) - chance).then(|| {
+fn rate_shortfalls(plan: &Plan, measurement: &Measurement) -> Vec<String> {
+    let check_rate = |rate: f64, secs: f64, stats: &Stats| {
+        let achieved = stats.ok() as f64 / secs;
+        // Poisson arrivals are random, so allow for four standard deviations.
+        let tolerance = if plan.poisson { 4.0 * (rate / secs).sqrt() } else { 0.0 };
+        (achieved < min_sustained_rate(rate, secs, TAIL_MARGIN) - tolerance).then(|| {
             format!(
-                "{done:.0} of {rate:.0} operations a second were done; the rest waits, so latencies grow with --secs"
+                "{achieved:.0} of {rate:.0} operations a second were done; the rest waits, so latencies grow with --secs"
             )
         })
     };
-    let phases = plan.phases.iter().zip(&measured.phases);
-    let of_phases = phases.filter_map(|(phase, tally)| one(phase.rate, phase.secs as f64, tally));
-    let whole = (plan.rate > 0.0).then(|| one(plan.rate, measured.secs, &measured.total)).flatten();
-    of_phases.chain(whole).collect()
+    let phases = plan.phases.iter().zip(&measurement.phases);
+    let per_phase = phases.filter_map(|(phase, stats)| check_rate(phase.rate, phase.secs as f64, stats));
+    let overall =
+        (plan.rate > 0.0).then(|| check_rate(plan.rate, measurement.secs, &measurement.total)).flatten();
+    per_phase.chain(overall).collect()
 }
 
-/// Whether every second should have answers: at a very low rate some have none.
-fn expects_every_second(plan: &Plan) -> bool {
-    !plan.is_open() || plan.rate >= 5.0 || plan.phases.iter().any(|phase| phase.rate >= 5.0)
+/// Whether the rate is high enough to expect a response in every second.
+fn expects_ops_every_second(plan: &Plan) -> bool {
+    !plan.is_open_loop() || plan.rate >= 5.0 || plan.phases.iter().any(|phase| phase.rate >= 5.0)
 }
 
-fn late_share(measured: &Measured) -> f64 {
-    if measured.total.sends == 0 {
+fn late_share(measurement: &Measurement) -> f64 {
+    if measurement.total.sends == 0 {
         0.0
     } else {
-        measured.total.late_sends as f64 / measured.total.sends as f64
+        measurement.total.late_sends as f64 / measurement.total.sends as f64
     }
 }
 
-/// Whether the rate is above half of what this client can do, so that the client affects the figures.
-pub fn is_client_bound(plan: &Plan, measured: &Measured) -> Option<bool> {
-    let ceiling = measured.ceiling?;
-    let ops = (measured.total.ok() * plan.batch as u64) as f64 / measured.secs;
-    Some(ops > ceiling.ops_per_s * ceiling::SHARE_MAX)
+/// Whether the throughput exceeds half of the client's ceiling, so that the client may affect the results.
+pub fn is_client_bound(plan: &Plan, measurement: &Measurement) -> Option<bool> {
+    let ceiling = measurement.ceiling?;
+    let ops = (measurement.total.ok() * plan.batch as u64) as f64 / measurement.secs;
+    Some(ops > ceiling.ops_per_s * ceiling::CLIENT_BOUND_FRACTION)
 }
 
-fn client_share(plan: &Plan, measured: &Measured) -> f64 {
-    measured.client_cpu_us as f64 / (measured.secs * 1e6 * plan.parts() as f64)
+fn client_utilization(plan: &Plan, measurement: &Measurement) -> f64 {
+    measurement.client_cpu_us as f64 / (measurement.secs * 1e6 * plan.total_threads() as f64)
 }
 
-pub fn json(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Value {
-    let total = &measured.total;
+pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> Value {
+    let total = &measurement.total;
     // The usage of servers that were replaced by a restart is unknown.
-    let whole = !plan.fault.as_ref().and_then(|fault| fault.harm).is_some_and(Harm::needs_restart);
-    let server_cpu: Option<u64> = (whole && !measured.servers.is_empty())
-        .then(|| measured.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum());
-    let faults = faults(plan, measured);
-    let all =
-        Cost { ops: total.ok() * plan.batch as u64, server_cpu, client_cpu: Some(measured.client_cpu_us) };
+    let no_restarts = !plan.fault.as_ref().and_then(|fault| fault.harm).is_some_and(FaultKind::needs_restart);
+    let server_cpu: Option<u64> = (no_restarts && !measurement.servers.is_empty())
+        .then(|| measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum());
+    let problems = find_problems(plan, measurement);
+    let total_cost =
+        Cost { ops: total.ok() * plan.batch as u64, server_cpu, client_cpu: Some(measurement.client_cpu_us) };
     // The cost of a mixed load cannot be split between reads and writes.
-    let pure = |lane: &Lane| {
-        if lane.ok == total.ok() { all } else { Cost { ops: 0, server_cpu: None, client_cpu: None } }
+    let cost_of = |op_stats: &OpStats| {
+        if op_stats.ok == total.ok() {
+            total_cost
+        } else {
+            Cost { ops: 0, server_cpu: None, client_cpu: None }
+        }
     };
-    let gap = measured.max_gap.map(|gap| gap as f64 / MILLI as f64);
-    let mut object = lane_json(plan, measured, &total.all(), all, gap);
-    object.insert("read".into(), lane_json(plan, measured, &total.read, pure(&total.read), None).into());
-    object.insert("write".into(), lane_json(plan, measured, &total.write, pure(&total.write), gap).into());
+    let gap = measurement.max_gap.map(|gap| gap as f64 / MILLI as f64);
+    let mut object = op_stats_json(plan, measurement, &total.combined(), total_cost, gap);
+    object.insert(
+        "read".into(),
+        op_stats_json(plan, measurement, &total.read, cost_of(&total.read), None).into(),
+    );
+    object.insert(
+        "write".into(),
+        op_stats_json(plan, measurement, &total.write, cost_of(&total.write), gap).into(),
+    );
     if !plan.phases.is_empty() {
-        object.insert("phases".into(), phases_json(plan, measured));
+        object.insert("phases".into(), phases_json(plan, measurement));
     }
-    object.insert("gap_at_s".into(), round(measured.gap_at as f64 / 1e9));
+    object.insert("gap_at_s".into(), round(measurement.max_gap_start as f64 / 1e9));
     object.insert("sends".into(), total.sends.into());
     object.insert("late_sends".into(), total.late_sends.into());
-    if plan.is_open() {
-        object.insert("late_percent".into(), round(late_share(measured) * 100.0));
+    if plan.is_open_loop() {
+        object.insert("late_percent".into(), round(late_share(measurement) * 100.0));
     }
     object.insert("queued".into(), total.queued.into());
     object.insert("unsent".into(), total.unsent.into());
     object.insert("reconnects".into(), total.reconnects.into());
     object.insert("retries".into(), total.retries.into());
-    object.insert("refused".into(), total.refused.into());
+    object.insert("refused".into(), total.rejected.into());
     object.insert("wire_bytes_in".into(), total.bytes_in.into());
     object.insert("wire_bytes_out".into(), total.bytes_out.into());
-    object.insert("client_cores".into(), round(measured.client_cpu_us as f64 / (measured.secs * 1e6)));
+    object.insert("client_cores".into(), round(measurement.client_cpu_us as f64 / (measurement.secs * 1e6)));
     let ops = total.ok() * plan.batch as u64;
     let per_op = |bytes: u64| if ops == 0 { Value::Null } else { round(bytes as f64 / ops as f64) };
-    let sum = |of: fn(&Usage) -> u64| measured.servers.iter().map(|(_, _, after)| of(after)).sum::<u64>();
-    let before: u64 = measured.servers.iter().map(|(_, before, _)| before.disk_write_bytes).sum();
+    let sum_usage = |compute: fn(&Usage) -> u64| {
+        measurement.servers.iter().map(|(_, _, after)| compute(after)).sum::<u64>()
+    };
+    let before: u64 = measurement.servers.iter().map(|(_, before, _)| before.disk_write_bytes).sum();
     object.insert("wire_bytes_per_op".into(), per_op(total.bytes_in + total.bytes_out));
-    if !measured.servers.is_empty() {
-        let written = sum(|usage| usage.disk_write_bytes).saturating_sub(before);
-        object.insert("disk_bytes_per_op".into(), per_op(written));
-        // Bytes that each node writes for a byte that a client has sent.
-        let sent = total.bytes_out * measured.servers.len() as u64;
-        let amplification = if sent == 0 { Value::Null } else { round(written as f64 / sent as f64) };
+    if !measurement.servers.is_empty() {
+        let written_bytes = sum_usage(|usage| usage.disk_write_bytes).saturating_sub(before);
+        object.insert("disk_bytes_per_op".into(), per_op(written_bytes));
+        // Write amplification is the bytes written per node for each byte that the clients sent.
+        let sent_bytes = total.bytes_out * measurement.servers.len() as u64;
+        let amplification =
+            if sent_bytes == 0 { Value::Null } else { round(written_bytes as f64 / sent_bytes as f64) };
         object.insert("write_amplification".into(), amplification);
-        object.insert("server_rss_mb".into(), round(sum(|usage| usage.rss_kb) as f64 / 1024.0));
+        object.insert("server_rss_mb".into(), round(sum_usage(|usage| usage.rss_kb) as f64 / 1024.0));
     }
-    if let Some(told) = &measured.told {
-        object.insert("events_per_s".into(), round(told.events as f64 / measured.secs));
+    if let Some(watcher_stats) = &measurement.watcher_stats {
+        object.insert("events_per_s".into(), round(watcher_stats.events as f64 / measurement.secs));
     }
-    machine_json(plan, &measured.machine, measured.secs, &mut object);
-    object.insert("ceiling".into(), json!(measured.ceiling));
-    object.insert("client_bound".into(), json!(is_client_bound(plan, measured)));
-    if let Some(Ok(fault)) = &measured.fault {
-        let at = fault.at_s as u64;
-        let of = |wanted: &dyn Fn(u64) -> bool| {
-            let seconds =
-                measured.packed.iter().filter(|(second, _)| wanted(*second)).map(|(_, packed)| packed);
-            let latency = results::latency_of(seconds);
+    add_machine_metrics(plan, &measurement.machine, measurement.secs, &mut object);
+    object.insert("ceiling".into(), json!(measurement.ceiling));
+    object.insert("client_bound".into(), json!(is_client_bound(plan, measurement)));
+    if let Some(Ok(fault)) = &measurement.fault {
+        let fault_start = fault.at_s as u64;
+        let compute = |is_selected: &dyn Fn(u64) -> bool| {
+            let seconds = measurement
+                .histograms
+                .iter()
+                .filter(|(second, _)| is_selected(*second))
+                .map(|(_, packed)| packed);
+            let latency = results::merged_latency(seconds);
             if latency.is_empty() {
                 Value::Null
             } else {
                 round(latency.value_at_quantile(0.999) as f64 / 1e3)
             }
         };
-        object.insert("p999_before_us".into(), of(&|second| second < at));
-        object.insert("p999_after_us".into(), of(&|second| second >= at));
+        object.insert("p999_before_us".into(), compute(&|second| second < fault_start));
+        object.insert("p999_after_us".into(), compute(&|second| second >= fault_start));
         // Allows one more second for the delayed operations to finish.
-        let until = (fault.at_s + fault.took_ms / 1e3) as u64 + 1;
-        object.insert("p999_during_us".into(), of(&|second| (at..=until).contains(&second)));
-        let unavailable = measured.without_writes.iter().map(|(from, to)| to - from);
-        let unavailable: u64 = unavailable.filter(|gap| *gap > UNAVAILABLE).sum();
+        let fault_end = (fault.at_s + fault.took_ms / 1e3) as u64 + 1;
+        object
+            .insert("p999_during_us".into(), compute(&|second| (fault_start..=fault_end).contains(&second)));
+        let unavailable = measurement.write_gaps.iter().map(|(from, to)| to - from);
+        let unavailable: u64 = unavailable.filter(|gap| *gap > UNAVAILABLE_THRESHOLD).sum();
         object.insert("unavailable_ms".into(), round(unavailable as f64 / MILLI as f64));
     }
-    object.insert("fault".into(), json!(measured.fault.as_ref().and_then(|fault| fault.as_ref().ok())));
-    object.insert("secs".into(), round(measured.secs));
-    object.insert("invalid".into(), faults.invalid.into());
-    object.insert("partial".into(), faults.partial.into());
-    object.insert("behind".into(), faults.behind.into());
-    let codes: Map<String, Value> =
-        total.codes.iter().map(|(&code, &count)| (code_name(plan.target, code), count.into())).collect();
+    object.insert("fault".into(), json!(measurement.fault.as_ref().and_then(|fault| fault.as_ref().ok())));
+    object.insert("secs".into(), round(measurement.secs));
+    object.insert("invalid".into(), problems.invalid.into());
+    object.insert("partial".into(), problems.partial.into());
+    object.insert("behind".into(), problems.shortfalls.into());
+    let codes: Map<String, Value> = total
+        .error_codes
+        .iter()
+        .map(|(&code, &count)| (code_name(plan.target, code), count.into()))
+        .collect();
     object.insert("error_codes".into(), codes.into());
-    object.insert("servers".into(), servers_json(measured));
-    object.insert("series".into(), series_json(measured));
+    object.insert("servers".into(), servers_json(measurement));
+    object.insert("series".into(), series_json(measurement));
     if let Some(report) = report {
         object.insert("check".into(), json!({ "passed": report.passed(), "report": report }));
     }
@@ -228,21 +255,21 @@ impl Cost {
     }
 }
 
-fn lane_json(
+fn op_stats_json(
     plan: &Plan,
-    measured: &Measured,
-    lane: &Lane,
+    measurement: &Measurement,
+    op_stats: &OpStats,
     cost: Cost,
     gap: Option<f64>,
 ) -> Map<String, Value> {
-    // A closed loop has no schedule: its intended start is the actual one.
-    let service = if plan.is_open() { &lane.service } else { &lane.latency };
-    let ops = lane.ok * plan.batch as u64;
+    // In a closed loop, the latency equals the service time.
+    let service = if plan.is_open_loop() { &op_stats.service_time } else { &op_stats.latency };
+    let ops = op_stats.ok * plan.batch as u64;
     let mut object = Map::new();
-    object.insert("ops_per_s".into(), round(ops as f64 / measured.secs));
+    object.insert("ops_per_s".into(), round(ops as f64 / measurement.secs));
     object.insert("ops".into(), ops.into());
-    object.extend(histogram_json(&lane.latency));
-    object.insert("errors".into(), lane.errors.into());
+    object.extend(histogram_json(&op_stats.latency));
+    object.insert("errors".into(), op_stats.errors.into());
     object.insert("server_cpu_us_per_op".into(), cost.per_op(cost.server_cpu));
     object.insert("client_cpu_us_per_op".into(), cost.per_op(cost.client_cpu));
     object.insert("max_gap_ms".into(), gap.map_or(Value::Null, round));
@@ -274,8 +301,8 @@ pub fn histogram_json(histogram: &Histogram<u64>) -> Map<String, Value> {
     object
 }
 
-fn servers_json(measured: &Measured) -> Value {
-    measured.servers.iter().map(server_json).collect()
+fn servers_json(measurement: &Measurement) -> Value {
+    measurement.servers.iter().map(server_json).collect()
 }
 
 pub fn server_json((pid, before, after): &(u32, Usage, Usage)) -> Value {
@@ -288,58 +315,58 @@ pub fn server_json((pid, before, after): &(u32, Usage, Usage)) -> Value {
     })
 }
 
-/// Rates of the servers' disk and of the loopback interface. They include other users of the machine.
-pub fn machine_json(plan: &Plan, machine: &Machine, secs: f64, into: &mut Map<String, Value>) {
+/// Adds the I/O rates of the servers' disk and the loopback interface to `metrics`. They include other processes on the machine.
+pub fn add_machine_metrics(plan: &Plan, machine: &MachineStats, secs: f64, metrics: &mut Map<String, Value>) {
     let per_s = |count: u64| round(count as f64 / secs);
-    into.insert("loopback_bytes_per_s".into(), per_s(machine.loopback_bytes));
+    metrics.insert("loopback_bytes_per_s".into(), per_s(machine.loopback_bytes));
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-    into.insert("stolen_percent".into(), round(machine.stolen_us as f64 / (secs * cores * 1e4)));
+    metrics.insert("stolen_percent".into(), round(machine.stolen_us as f64 / (secs * cores * 1e4)));
     if plan.disk.is_some() {
-        into.insert("disk_writes_per_s".into(), per_s(machine.disk_writes));
-        into.insert("disk_write_bytes_per_s".into(), per_s(machine.disk_write_bytes));
-        into.insert("flushes_per_s".into(), per_s(machine.disk_flushes));
+        metrics.insert("disk_writes_per_s".into(), per_s(machine.disk_writes));
+        metrics.insert("disk_write_bytes_per_s".into(), per_s(machine.disk_write_bytes));
+        metrics.insert("flushes_per_s".into(), per_s(machine.disk_flushes));
     }
 }
 
-/// Operations belong to the phase in which they ended.
-fn phases_json(plan: &Plan, measured: &Measured) -> Value {
-    let mut from = 0;
-    let one = |(phase, tally): (&Phase, &Tally)| {
-        let all = tally.all();
-        let mut object = histogram_json(&all.latency);
-        object.insert("from_s".into(), from.into());
+/// Returns the statistics of each phase. An operation belongs to the phase in which it finished.
+fn phases_json(plan: &Plan, measurement: &Measurement) -> Value {
+    let mut start_secs = 0;
+    let to_json = |(phase, stats): (&Phase, &Stats)| {
+        let combined = stats.combined();
+        let mut object = histogram_json(&combined.latency);
+        object.insert("from_s".into(), start_secs.into());
         object.insert("secs".into(), phase.secs.into());
         object.insert("rate".into(), phase.rate.into());
-        object.insert("ops_per_s".into(), round(all.ok as f64 / phase.secs as f64));
-        object.insert("errors".into(), all.errors.into());
-        from += phase.secs;
+        object.insert("ops_per_s".into(), round(combined.ok as f64 / phase.secs as f64));
+        object.insert("errors".into(), combined.errors.into());
+        start_secs += phase.secs;
         Value::Object(object)
     };
-    plan.phases.iter().zip(&measured.phases).map(one).collect()
+    plan.phases.iter().zip(&measurement.phases).map(to_json).collect()
 }
 
-fn series_json(measured: &Measured) -> Value {
-    let one = |second: &crate::load::fold::Second| {
+fn series_json(measurement: &Measurement) -> Value {
+    let to_json = |second: &crate::load::aggregator::SecondStats| {
         json!({
-            "second": second.nth,
+            "second": second.index,
             "ops": second.ops,
             "errors": second.errors,
             "p50_us": round(second.p50 as f64 / 1e3),
             "p99_us": round(second.p99 as f64 / 1e3),
         })
     };
-    measured.series.iter().map(one).collect()
+    measurement.series.iter().map(to_json).collect()
 }
 
-/// Three decimals: more would be noise.
+/// Rounds to three decimal places, because further digits would be noise.
 pub fn round(value: f64) -> Value {
     json!((value * 1000.0).round() / 1000.0)
 }
 
-pub fn table(plan: &Plan, measured: &Measured, report: Option<&Report>) -> String {
-    let json = json(plan, measured, report);
+pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> String {
+    let json = run_json(plan, measurement, report);
     let mut text = String::new();
-    let how = if plan.is_open() {
+    let mode = if plan.is_open_loop() {
         let rates: Vec<String> = plan.phases.iter().map(|phase| format!("{}/s", phase.rate)).collect();
         let rate = if rates.is_empty() { format!("{}/s", plan.rate) } else { rates.join(", then ") };
         let ticks =
@@ -350,7 +377,7 @@ pub fn table(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Strin
     };
     let _ = writeln!(
         text,
-        "{:?}, {} x {} on {} server(s), {} keys, {} B values, {} % reads ({:?}), {} s; {how}",
+        "{:?}, {} x {} on {} server(s), {} keys, {} B values, {} % reads ({:?}), {} s; {mode}",
         plan.target,
         plan.conns,
         plan.depth,
@@ -366,11 +393,11 @@ pub fn table(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Strin
         "{:<6} {:>12} {:>10} {:>10} {:>10} {:>10} {:>10} {:>8}",
         "", "ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "service99", "errors"
     );
-    for (name, lane) in [("all", &json), ("read", &json["read"]), ("write", &json["write"])] {
-        if lane["samples"] == 0 && name != "all" {
+    for (name, row) in [("all", &json), ("read", &json["read"]), ("write", &json["write"])] {
+        if row["samples"] == 0 && name != "all" {
             continue;
         }
-        let cell = |field: &str| match &lane[field] {
+        let cell = |field: &str| match &row[field] {
             Value::Number(number) => format!("{:.0}", number.as_f64().unwrap_or(0.0)),
             _ => "-".into(),
         };
@@ -399,57 +426,60 @@ pub fn table(plan: &Plan, measured: &Measured, report: Option<&Report>) -> Strin
             phase["errors"]
         );
     }
-    let figure = |field: &str| json[field].as_f64().map_or("-".into(), |value| format!("{value:.2}"));
+    let metric = |field: &str| json[field].as_f64().map_or("-".into(), |value| format!("{value:.2}"));
     let _ = writeln!(
         text,
         "CPU per op: servers {} us, client {} us ({} cores); longest time without an acknowledged write: {} ms",
-        figure("server_cpu_us_per_op"),
-        figure("client_cpu_us_per_op"),
-        figure("client_cores"),
-        figure("max_gap_ms")
+        metric("server_cpu_us_per_op"),
+        metric("client_cpu_us_per_op"),
+        metric("client_cores"),
+        metric("max_gap_ms")
     );
     if let Some(codes) = json["error_codes"].as_object()
         && !codes.is_empty()
     {
-        let list: Vec<String> = codes.iter().map(|(name, count)| format!("{name} {count}")).collect();
-        let _ = writeln!(text, "errors: {}", list.join(", "));
+        let items: Vec<String> = codes.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        let _ = writeln!(text, "errors: {}", items.join(", "));
     }
-    if measured.total.refused > 0 {
-        let _ = writeln!(text, "refused for lack of a leader, and retried: {}", measured.total.refused);
+    if measurement.total.rejected > 0 {
+        let _ = writeln!(text, "refused for lack of a leader, and retried: {}", measurement.total.rejected);
     }
-    if let (Some(ceiling), Some(bound)) = (measured.ceiling, is_client_bound(plan, measured)) {
+    if let (Some(ceiling), Some(client_bound)) = (measurement.ceiling, is_client_bound(plan, measurement)) {
         let _ = writeln!(
             text,
             "this client against a null server: {:.0} ops/s{}",
             ceiling.ops_per_s,
-            if bound { "; CLIENT-BOUND: less than twice what was measured" } else { "" }
+            if client_bound { "; CLIENT-BOUND: less than twice what was measured" } else { "" }
         );
     }
-    if let Some(Ok(done)) = &measured.fault {
-        let node = done.node.map(|node| format!(" of node {node}")).unwrap_or_default();
+    if let Some(Ok(fault)) = &measurement.fault {
+        let node = fault.node.map(|node| format!(" of node {node}")).unwrap_or_default();
         let _ = writeln!(
             text,
             "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms in times of over 100 ms without a write",
-            done.what,
-            done.at_s,
-            figure("p999_before_us"),
-            figure("p999_after_us"),
-            figure("unavailable_ms")
+            fault.what,
+            fault.at_s,
+            metric("p999_before_us"),
+            metric("p999_after_us"),
+            metric("unavailable_ms")
         );
-        for (what, took) in [("all servers as before", done.whole_after_ms), ("in sync", done.in_sync_ms)] {
-            if let Some(took) = took {
-                let _ = writeln!(text, "{what} after {took:.0} ms");
+        for (label, duration_ms) in
+            [("all servers as before", fault.whole_after_ms), ("in sync", fault.in_sync_ms)]
+        {
+            if let Some(duration_ms) = duration_ms {
+                let _ = writeln!(text, "{label} after {duration_ms:.0} ms");
             }
         }
     }
     if let Some(report) = report {
-        text.push_str(&report.text());
+        text.push_str(&report.to_text());
     }
-    let faults = faults(plan, measured);
-    for (word, list) in [("BEHIND", faults.behind), ("INVALID", faults.invalid), ("PARTIAL", faults.partial)]
+    let problems = find_problems(plan, measurement);
+    for (label, items) in
+        [("BEHIND", problems.shortfalls), ("INVALID", problems.invalid), ("PARTIAL", problems.partial)]
     {
-        for why in list {
-            let _ = writeln!(text, "{word}: {why}");
+        for reason in items {
+            let _ = writeln!(text, "{label}: {reason}");
         }
     }
     text

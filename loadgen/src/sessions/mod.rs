@@ -1,8 +1,7 @@
 //! Measures the cost of thousands of idle ZooKeeper sessions, which only ping.
 //!
-//! One thread with blocking sockets, so that a client costs a system call per message and no more. A process holds as
-//! many sessions as it may open files, and several processes can share a load. Sessions that watch or expire are among
-//! the `jobs`.
+//! One thread uses blocking sockets, so each message costs exactly one system call. The limit on open files caps the sessions per
+//! process, but several processes can share the load. Workloads whose sessions watch or expire are in `jobs`.
 
 mod client;
 
@@ -10,15 +9,15 @@ use std::io;
 use std::net::SocketAddr;
 
 use clap::Args;
-use client::{Client, join};
+use client::{Client, open_sessions};
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::cluster::procfs;
 use crate::plan::resolve;
 
 #[derive(Args, Debug)]
-pub struct Idle {
-    /// Servers of one cluster; sessions are spread over them in turn
+pub struct IdleArgs {
+    /// Addresses of the servers of one cluster. Sessions are assigned round-robin
     #[arg(long, value_delimiter = ',', required = true)]
     pub addr: Vec<String>,
     #[arg(long, default_value_t = 10_000)]
@@ -33,65 +32,66 @@ pub struct Idle {
     pub server_pid: Vec<u32>,
 }
 
-/// Sockets that are opened and wait for their handshake together.
-const WAVE: usize = 256;
+/// The number of sessions whose handshakes run concurrently.
+const CONNECT_BATCH: usize = 256;
 
-pub fn run(args: &Idle) -> io::Result<String> {
-    let other = |why: String| io::Error::other(why);
+pub fn run(args: &IdleArgs) -> io::Result<String> {
+    let io_error = |error: String| io::Error::other(error);
     let servers: Vec<SocketAddr> =
-        args.addr.iter().map(|at| resolve(at)).collect::<Result<_, _>>().map_err(other)?;
+        args.addr.iter().map(|address| resolve(address)).collect::<Result<_, _>>().map_err(io_error)?;
     if args.sessions == 0 {
-        return Err(other("no sessions: pass --sessions".into()));
+        return Err(io_error("no sessions: pass --sessions".into()));
     }
-    let mut crowd = join(&servers, args.sessions, args.timeout_ms, WAVE)?;
-    idle(args, &mut crowd)
+    let mut clients = open_sessions(&servers, args.sessions, args.timeout_ms, CONNECT_BATCH)?;
+    measure_idle(args, &mut clients)
 }
 
 fn cpu_us(pids: &[u32]) -> u64 {
     pids.iter().filter_map(|pid| procfs::usage(*pid)).map(|usage| usage.cpu_us).sum()
 }
 
-/// Reads the reply to a session's ping before the next ping, so that each costs the client one read and one write.
-fn idle(args: &Idle, crowd: &mut [Client]) -> io::Result<String> {
+/// Pings all sessions on schedule and reports the CPU usage. A reply is read just before the session's next ping, so each ping
+/// costs one read and one write.
+fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> io::Result<String> {
     let clock = Clock::start();
     let period = args.timeout_ms as u64 * MILLI / 3;
-    let gap = period / crowd.len() as u64;
-    let (mut sent, mut answered) = (0u64, 0u64);
-    // One round first, so that every session has pinged once when counting begins.
+    let interval = period / clients.len() as u64;
+    let (mut sent, mut replies) = (0u64, 0u64);
+    // Warm up for one period, so that every session has pinged once before the measurement begins.
     let (begin, end) = (period, period + args.secs * SECOND);
-    let mut from = None;
+    let mut baseline = None;
     while clock.now() < end {
-        let due = clock.now() / gap.max(1);
-        while sent < due {
-            let at = sent as usize % crowd.len();
-            let client = &mut crowd[at];
-            answered += client.take_pings()?;
+        let due_count = clock.now() / interval.max(1);
+        while sent < due_count {
+            let position = sent as usize % clients.len();
+            let client = &mut clients[position];
+            replies += client.read_ping_replies()?;
             client.ping()?;
             sent += 1;
         }
-        if from.is_none() && clock.now() >= begin {
-            from = Some((clock.now(), sent, cpu_us(&args.server_pid), procfs::own_cpu_us()));
+        if baseline.is_none() && clock.now() >= begin {
+            baseline = Some((clock.now(), sent, cpu_us(&args.server_pid), procfs::process_cpu_us()));
         }
         clock.sleep_until(clock.now() + MILLI);
     }
-    let Some((at, before, server, own)) = from else {
+    let Some((position, sent_before, server_cpu, client_cpu)) = baseline else {
         return Err(io::Error::other("too short: raise --secs"));
     };
-    let span = (clock.now() - at) as f64 / 1e9;
-    let server = (cpu_us(&args.server_pid) - server) as f64 / 1e6;
-    let own = (procfs::own_cpu_us() - own) as f64 / 1e6;
-    let pings = sent - before;
+    let elapsed_secs = (clock.now() - position) as f64 / 1e9;
+    let server_cpu = (cpu_us(&args.server_pid) - server_cpu) as f64 / 1e6;
+    let client_cpu = (procfs::process_cpu_us() - client_cpu) as f64 / 1e6;
+    let pings = sent - sent_before;
     clock.sleep_until(clock.now() + SECOND);
-    for client in crowd.iter_mut() {
-        answered += client.take_pings()?;
+    for client in clients.iter_mut() {
+        replies += client.read_ping_replies()?;
     }
     Ok(format!(
-        "idle: {} sessions, timeout {} ms, {pings} pings in {span:.1} s; servers {:.1} % of a core, {:.2} us per ping; \
-         this client {:.1} %; {answered} of {sent} pings answered\n",
-        crowd.len(),
+        "idle: {} sessions, timeout {} ms, {pings} pings in {elapsed_secs:.1} s; servers {:.1} % of a core, {:.2} us per ping; \
+         this client {:.1} %; {replies} of {sent} pings answered\n",
+        clients.len(),
         args.timeout_ms,
-        server / span * 100.0,
-        server * 1e6 / pings as f64,
-        own / span * 100.0,
+        server_cpu / elapsed_secs * 100.0,
+        server_cpu * 1e6 / pings as f64,
+        client_cpu / elapsed_secs * 100.0,
     ))
 }

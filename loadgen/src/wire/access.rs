@@ -1,4 +1,4 @@
-//! How clients connect: TLS and authentication. Secrets are never stored.
+//! TLS and authentication settings of the clients. Secrets are never written to result files.
 
 use std::fmt;
 use std::io;
@@ -11,61 +11,63 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 use serde::{Deserialize, Serialize};
 
-use crate::words::Protocol;
+use crate::types::Protocol;
 
-/// TLS and authentication.
+/// Flags for TLS and authentication.
 #[derive(Args, Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Credentials {
-    /// Use TLS, and trust servers with a certificate of these authorities (PEM)
+    /// Use TLS, and verify the servers against these CA certificates (PEM)
     #[arg(long, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
     /// The client's certificate (PEM)
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
     pub tls_cert: Option<PathBuf>,
-    /// Its private key (PEM)
+    /// The client's private key (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
     /// Name that the servers' certificates must have [default: the host as given]
     #[arg(long, value_name = "NAME", requires = "tls_ca")]
     pub tls_name: Option<String>,
-    /// zk: digest authentication, with keys that only this user may access; etcd: its user. Also $LOADGEN_USER
+    /// Credentials for etcd, or for zk digest authentication, where the keys are restricted to this user. Defaults to
+    /// $LOADGEN_USER
     #[arg(long, value_name = "NAME:PASSWORD")]
     pub user: Option<String>,
-    /// consul: the ACL token. Also $LOADGEN_TOKEN
+    /// The ACL token for consul. Defaults to $LOADGEN_TOKEN
     #[arg(long, value_name = "TOKEN")]
     pub token: Option<String>,
 }
 
 #[derive(Clone, Default)]
-pub struct Access {
-    pub tls: Option<Tls>,
-    /// ZooKeeper's digest, etcd's user.
+pub struct SecurityConfig {
+    pub tls: Option<TlsConfig>,
+    /// The user name and password for etcd or for ZooKeeper's digest authentication.
     pub user: Option<(String, String)>,
     /// Consul's ACL token.
     pub token: Option<String>,
 }
 
 #[derive(Clone)]
-pub struct Tls {
+pub struct TlsConfig {
     config: Arc<ClientConfig>,
-    /// Without ALPN, for the requests that find the leader.
-    pub plain: Arc<ClientConfig>,
-    /// The names that the servers' certificates must have. Servers that are not listed must have their address there.
+    /// The configuration without ALPN, used for leader discovery.
+    pub no_alpn_config: Arc<ClientConfig>,
+    /// The expected certificate name of each server. An unlisted server is verified against its IP address.
     names: Vec<(SocketAddr, ServerName<'static>)>,
     name: Option<ServerName<'static>>,
 }
 
-impl Access {
-    /// `servers`: names as typed, with what they were resolved to.
-    pub fn read(
-        typed: &Credentials,
+impl SecurityConfig {
+    /// Builds the configuration from flags and environment variables. `servers` pairs each name from the command line with its
+    /// resolved address.
+    pub fn load(
+        args: &Credentials,
         target: Protocol,
         servers: &[(String, SocketAddr)],
-    ) -> Result<Access, String> {
+    ) -> Result<SecurityConfig, String> {
         let from_env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let takes_user = matches!(target, Protocol::Zk | Protocol::Etcd);
-        let user = typed.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
-        let token = typed.token.clone();
+        let user = args.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
+        let token = args.token.clone();
         let token =
             token.or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
         if user.is_some() && !takes_user {
@@ -83,21 +85,22 @@ impl Access {
                 Ok::<_, String>((name.to_string(), password.to_string()))
             })
             .transpose()?;
-        let tls = typed.tls_ca.as_ref().map(|ca| Tls::read(ca, typed, target, servers)).transpose()?;
-        Ok(Access { tls, user, token })
+        let tls = args.tls_ca.as_ref().map(|ca| TlsConfig::load(ca, args, target, servers)).transpose()?;
+        Ok(SecurityConfig { tls, user, token })
     }
 }
 
-impl Tls {
-    fn read(
+impl TlsConfig {
+    fn load(
         ca: &Path,
-        typed: &Credentials,
+        args: &Credentials,
         target: Protocol,
         servers: &[(String, SocketAddr)],
-    ) -> Result<Tls, String> {
-        let own = typed.tls_cert.as_deref().zip(typed.tls_key.as_deref());
-        let plain = quorate_tls::client(ca, own).map_err(|error| error.to_string())?;
-        let mut config = ClientConfig::clone(&plain);
+    ) -> Result<TlsConfig, String> {
+        let client_cert = args.tls_cert.as_deref().zip(args.tls_key.as_deref());
+        let no_alpn_config =
+            quorate_tls::client_config(ca, client_cert).map_err(|error| error.to_string())?;
+        let mut config = ClientConfig::clone(&no_alpn_config);
         config.alpn_protocols = match target {
             Protocol::Etcd => vec![b"h2".to_vec()],
             Protocol::Consul => vec![b"http/1.1".to_vec()],
@@ -111,30 +114,30 @@ impl Tls {
             let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
             host.trim_start_matches('[').trim_end_matches(']').to_string()
         };
-        let names = servers.iter().map(|(typed, address)| Ok((*address, name(&host(typed))?)));
-        Ok(Tls {
+        let names = servers.iter().map(|(args, address)| Ok((*address, name(&host(args))?)));
+        Ok(TlsConfig {
             config: Arc::new(config),
-            plain,
+            no_alpn_config,
             names: names.collect::<Result<_, String>>()?,
-            name: typed.tls_name.as_deref().map(name).transpose()?,
+            name: args.tls_name.as_deref().map(name).transpose()?,
         })
     }
 
-    pub fn name(&self, server: SocketAddr) -> ServerName<'static> {
-        let known = self.names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
-        self.name.as_ref().or(known).cloned().unwrap_or_else(|| ServerName::from(server.ip()))
+    pub fn server_name(&self, server: SocketAddr) -> ServerName<'static> {
+        let listed_name = self.names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
+        self.name.as_ref().or(listed_name).cloned().unwrap_or_else(|| ServerName::from(server.ip()))
     }
 
-    pub fn session(&self, server: SocketAddr) -> io::Result<ClientConnection> {
+    pub fn new_session(&self, server: SocketAddr) -> io::Result<ClientConnection> {
         let mut session =
-            ClientConnection::new(self.config.clone(), self.name(server)).map_err(io::Error::other)?;
-        session.set_buffer_limit(None); // The operations that may be outstanding bound it.
+            ClientConnection::new(self.config.clone(), self.server_name(server)).map_err(io::Error::other)?;
+        session.set_buffer_limit(None); // The limit on outstanding operations already bounds the buffer.
         Ok(session)
     }
 }
 
-/// Prints no secrets, not even in a panic's message.
-impl fmt::Debug for Access {
+/// Omits all secrets, so that they cannot appear in a panic message.
+impl fmt::Debug for SecurityConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -1,12 +1,12 @@
 //! Descriptions of the protocols' error codes.
 
-use quorate_protocol::wire::Fault;
+use quorate_protocol::wire::ErrorCode;
 
+use crate::types::Protocol;
 use crate::wire::dns::INCOMPLETE;
-use crate::words::Protocol;
 
 /// ZooKeeper's `KeeperException.Code`.
-const ZK: [(i32, &str); 24] = [
+const ZK_CODES: [(i32, &str); 24] = [
     (-1, "system error"),
     (-2, "runtime inconsistency"),
     (-3, "data inconsistency"),
@@ -33,8 +33,8 @@ const ZK: [(i32, &str); 24] = [
     (-127, "throttled"),
 ];
 
-/// gRPC's codes, from 1.
-const GRPC: [&str; 16] = [
+/// The gRPC status codes, starting at code 1.
+const GRPC_CODES: [&str; 16] = [
     "cancelled",
     "unknown",
     "invalid argument: no credentials, or wrong ones?",
@@ -53,10 +53,15 @@ const GRPC: [&str; 16] = [
     "unauthenticated: pass --user",
 ];
 
-pub fn word(protocol: Protocol, code: i32) -> Option<String> {
+pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
     match protocol {
-        Protocol::Zk => ZK.iter().find(|(known, _)| *known == code).map(|(_, word)| (*word).into()),
-        Protocol::Etcd => GRPC.get(usize::try_from(code - 1).ok()?).map(|word| (*word).into()),
+        Protocol::Zk => ZK_CODES
+            .iter()
+            .find(|(candidate, _)| *candidate == code)
+            .map(|(_, description)| (*description).into()),
+        Protocol::Etcd => {
+            GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into())
+        }
         Protocol::Consul => Some(
             match code {
                 400 => "bad request",
@@ -80,7 +85,9 @@ pub fn word(protocol: Protocol, code: i32) -> Option<String> {
             }
             .into(),
         ),
-        Protocol::Native => Fault::from_code(u16::try_from(code).ok()?).map(|fault| fault.to_string()),
+        Protocol::Native => {
+            ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string())
+        }
     }
 }
 
@@ -90,10 +97,10 @@ mod tests {
 
     #[test]
     fn error_codes_have_descriptions() {
-        assert_eq!(word(Protocol::Zk, -101).as_deref(), Some("no node"));
-        assert_eq!(word(Protocol::Etcd, 14).as_deref(), Some("unavailable"));
-        assert_eq!(word(Protocol::Etcd, 0), None);
-        assert!(word(Protocol::Consul, 403).expect("known").contains("--token"));
-        assert!(word(Protocol::Native, 1024).expect("known").contains("frame"));
+        assert_eq!(describe(Protocol::Zk, -101).as_deref(), Some("no node"));
+        assert_eq!(describe(Protocol::Etcd, 14).as_deref(), Some("unavailable"));
+        assert_eq!(describe(Protocol::Etcd, 0), None);
+        assert!(describe(Protocol::Consul, 403).expect("known").contains("--token"));
+        assert!(describe(Protocol::Native, 1024).expect("known").contains("frame"));
     }
 }

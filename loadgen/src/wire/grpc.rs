@@ -1,10 +1,9 @@
-//! Finds the status of a call in a header block without decompressing it. That works if the server was asked to keep no
-//! header table.
+//! Extracts the gRPC status from an HPACK block without fully decoding it. This requires that the server uses no dynamic table.
 
-use quorate_wire::Malformed;
-use quorate_wire::hpack::{take_int, take_raw};
+use quorate_wire::DecodeError;
+use quorate_wire::hpack::{take_int, take_raw_string};
 
-/// No `grpc-status` came; not a gRPC code.
+/// A pseudo status code for trailers that lack `grpc-status`.
 pub const NO_STATUS: i32 = -1;
 
 /// "grpc-status" in HPACK's Huffman code (RFC 7541, appendix B).
@@ -12,40 +11,40 @@ pub const GRPC_STATUS_HUFFMAN: [u8; 8] = [0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0x
 const GRPC_STATUS: &[u8] = b"grpc-status";
 
 /// The value of `grpc-status` in a header block that uses no dynamic table.
-pub fn grpc_status(mut block: &[u8]) -> Result<i32, Malformed> {
-    let broken = || Malformed("a header block that does not parse".into());
+pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
+    let parse_error = || DecodeError("a header block that does not parse".into());
     let mut code = NO_STATUS;
     while let Some(&first) = block.first() {
         if first & 0x80 != 0 {
-            take_int(&mut block, 7).ok_or_else(broken)?; // Indexed: a static entry.
+            take_int(&mut block, 7).ok_or_else(parse_error)?; // An indexed field from the static table.
             continue;
         }
         if first & 0xe0 == 0x20 {
-            take_int(&mut block, 5).ok_or_else(broken)?; // The table's size, which is 0.
+            take_int(&mut block, 5).ok_or_else(parse_error)?; // A dynamic table size update, always to 0.
             continue;
         }
         let prefix = if first & 0x40 != 0 { 6 } else { 4 };
-        let name = take_int(&mut block, prefix).ok_or_else(broken)?;
-        let named = if name == 0 {
-            let (huffman, bytes) = take_raw(&mut block).ok_or_else(broken)?;
+        let name_index = take_int(&mut block, prefix).ok_or_else(parse_error)?;
+        let is_status = if name_index == 0 {
+            let (huffman, bytes) = take_raw_string(&mut block).ok_or_else(parse_error)?;
             bytes == if huffman { &GRPC_STATUS_HUFFMAN[..] } else { GRPC_STATUS }
         } else {
             false
         };
-        let (huffman, value) = take_raw(&mut block).ok_or_else(broken)?;
-        if named {
+        let (huffman, value) = take_raw_string(&mut block).ok_or_else(parse_error)?;
+        if is_status {
             code = if huffman {
                 huffman_digit(value)
             } else {
                 std::str::from_utf8(value).ok().and_then(|text| text.parse().ok())
             }
-            .ok_or_else(broken)?;
+            .ok_or_else(parse_error)?;
         }
     }
     Ok(code)
 }
 
-/// Decodes one digit in Huffman code. For two digits that code is not shorter, so servers do not use it.
+/// Decodes a single Huffman-coded digit. Servers send two digits uncompressed, because Huffman coding would not shorten them.
 fn huffman_digit(value: &[u8]) -> Option<i32> {
     let byte = *value.first().filter(|_| value.len() == 1)?;
     match (byte >> 3, byte >> 2) {
@@ -63,8 +62,8 @@ mod tests {
     fn the_name_is_found_plain_and_in_huffman_code() {
         let plain = [&[0, 11], GRPC_STATUS, &[2], b"14"].concat();
         assert_eq!(grpc_status(&plain), Ok(14));
-        let coded = [&[0x20, 0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
-        assert_eq!(grpc_status(&coded), Ok(0));
+        let huffman = [&[0x20, 0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
+        assert_eq!(grpc_status(&huffman), Ok(0));
         let digit = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[0x81, 0x1e << 2 | 3]].concat();
         assert_eq!(grpc_status(&digit), Ok(8));
         assert_eq!(grpc_status(&[0x88]), Ok(NO_STATUS));

@@ -1,5 +1,5 @@
-//! The contract between the event loop and a protocol. A driver is one connection's protocol state: it
-//! writes requests into a buffer and finds completions in what arrives. It owns no socket and no clock.
+//! The interface between the event loop and the protocols. A `Driver` holds the protocol state of one connection. It encodes
+//! requests into a buffer and decodes responses into completions, without access to sockets or clocks.
 
 pub mod access;
 pub mod codes;
@@ -7,7 +7,7 @@ pub mod consul;
 pub mod dns;
 pub mod etcd;
 pub mod grpc;
-pub mod head;
+pub mod headers;
 pub mod native;
 pub mod pipe;
 pub mod poll;
@@ -16,50 +16,50 @@ pub mod zk;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-pub use quorate_wire::{Malformed, http2, protobuf};
+pub use quorate_wire::{DecodeError, http2, protobuf};
 
-use crate::wire::access::Access;
-use crate::words::{Protocol, ReadMode, Record};
+use crate::types::{DnsRecordType, Protocol, ReadMode};
+use crate::wire::access::SecurityConfig;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Creates a directory above the keys; "already exists" counts as success.
-    Root,
+pub enum OpKind {
+    /// Creates a parent directory of the keys. "Already exists" counts as success.
+    CreateRoot,
     /// Creates a key; "already exists" counts as success.
     Create,
     Write,
     Read,
-    /// A linearizable read in any read mode, to see the keys after the load.
-    Audit,
-    /// Reads a key, then writes it if it has not changed since, else starts again. Counts as a write. The stamp of its
-    /// `Done` is the number of repetitions.
+    /// A read that is linearizable regardless of the read mode. It verifies a key after the run.
+    VerifyRead,
+    /// Read-modify-write: reads a key, writes it if it is unchanged, and otherwise retries. Counts as a write.
+    /// `Completion::stamp` holds the number of retries.
     Rmw,
-    /// Writes a key in one request if it has the revision seen last, else reads it; repeated until it is written. Counts
-    /// like `Rmw`. etcd and native.
-    Guard,
-    /// Reads as many keys as the stamp says, from this key on.
+    /// A single request that writes a key if it still has the last seen revision, and otherwise reads it. Retried until it
+    /// succeeds, and counted like `Rmw`. Only etcd and native support it.
+    CompareAndSwap,
+    /// Reads `Op::stamp` consecutive keys, starting at `Op::key`.
     Scan,
 }
 
 /// The state of a read-modify-write between its two requests.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Rmw {
+pub struct RmwState {
     pub key: u64,
     pub stamp: u64,
-    pub again: u64,
+    pub retries: u64,
     /// Whether the outstanding request is the write.
-    pub writing: bool,
+    pub is_writing: bool,
 }
 
-impl Kind {
+impl OpKind {
     pub fn is_read(self) -> bool {
-        matches!(self, Kind::Read | Kind::Audit | Kind::Scan)
+        matches!(self, OpKind::Read | OpKind::VerifyRead | OpKind::Scan)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Op {
-    pub kind: Kind,
+    pub kind: OpKind,
     pub key: u64,
     /// Identifies the written value among all values of the run.
     pub stamp: u64,
@@ -68,32 +68,32 @@ pub struct Op {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Ok,
-    /// Refused: it certainly did not happen. The protocol's own code.
+    /// The server rejected the operation with this protocol code. The operation did not take effect.
     Failed(i32),
-    /// It may have happened.
+    /// The operation may or may not have taken effect.
     Unknown(i32),
-    /// Refused for lack of a leader: it certainly did not happen. It is tried again, and has not ended.
-    Later(i32),
+    /// The server rejected the operation because there is no leader. The operation did not take effect and will be retried.
+    Retry(i32),
 }
 
-/// The end of one operation.
+/// The result of one operation, as decoded by a driver.
 #[derive(Clone, Copy, Debug)]
-pub struct Done {
+pub struct Completion {
     pub tag: u32,
     pub verdict: Verdict,
-    /// The revision written, or of the value read; 0 if the protocol does not say.
+    /// The revision of the value written or read, or 0 if the protocol does not report it.
     pub revision: u64,
     /// The stamp of the value read; 0 if there was none.
     pub stamp: u64,
 }
 
-/// An operation from its intended start to its end.
-pub struct Ended {
+/// A completed operation with its timestamps and its result.
+pub struct FinishedOp {
     pub client: u32,
     pub op: Op,
-    pub intended: u64,
-    pub sent: u64,
-    pub now: u64,
+    pub intended_at: u64,
+    pub sent_at: u64,
+    pub finished_at: u64,
     pub verdict: Verdict,
     pub revision: u64,
     pub stamp: u64,
@@ -101,49 +101,49 @@ pub struct Ended {
 
 /// Settings shared by all connections: the form of keys and values, and the kind of reads.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct RequestSpec {
     pub protocol: Protocol,
     pub prefix: String,
-    /// Digits of the key's number, so that every key has the same length.
+    /// The width of the zero-padded key number, which gives all keys the same length.
     pub digits: usize,
     pub keys: u64,
     pub value: Vec<u8>,
     pub read_mode: ReadMode,
-    pub record: Record,
-    /// Answers must carry revisions and stamps, for a history.
-    pub checked: bool,
-    /// Writes in one request, to neighbouring keys, if the protocol has such requests.
+    pub dns_record_type: DnsRecordType,
+    /// Whether a history is recorded, in which case completions must include revisions and stamps.
+    pub records_history: bool,
+    /// The number of writes to consecutive keys per request, if the protocol supports batches.
     pub batch: usize,
-    /// The revision at which each key was seen last, by any connection; empty if writes do not use it.
-    pub seen: Arc<[AtomicU64]>,
-    pub access: Access,
+    /// The last revision that any connection has seen for each key. Empty unless the workload uses compare-and-swap.
+    pub seen_revisions: Arc<[AtomicU64]>,
+    pub access: SecurityConfig,
 }
 
 /// The minimum length of a value that carries a stamp.
-pub const STAMPED: usize = 8;
+pub const STAMP_LEN: usize = 8;
 
-impl Shape {
+impl RequestSpec {
     pub fn key_len(&self) -> usize {
         self.prefix.len() + self.digits
     }
 
     pub fn push_key(&self, key: u64, out: &mut Vec<u8>) {
         out.extend_from_slice(self.prefix.as_bytes());
-        let from = out.len();
-        out.resize(from + self.digits, b'0');
-        let (mut rest, mut at) = (key, out.len());
-        while rest > 0 && at > from {
-            at -= 1;
-            out[at] = b'0' + (rest % 10) as u8;
+        let start = out.len();
+        out.resize(start + self.digits, b'0');
+        let (mut rest, mut offset) = (key, out.len());
+        while rest > 0 && offset > start {
+            offset -= 1;
+            out[offset] = b'0' + (rest % 10) as u8;
             rest /= 10;
         }
     }
 
     pub fn push_value(&self, stamp: u64, out: &mut Vec<u8>) {
-        let from = out.len();
+        let start = out.len();
         out.extend_from_slice(&self.value);
-        if self.value.len() >= STAMPED {
-            out[from..from + STAMPED].copy_from_slice(&stamp.to_le_bytes());
+        if self.value.len() >= STAMP_LEN {
+            out[start..start + STAMP_LEN].copy_from_slice(&stamp.to_le_bytes());
         }
     }
 }
@@ -153,30 +153,36 @@ pub fn stamp_of(value: &[u8]) -> u64 {
     value.first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
 }
 
-/// Tags are below the connection's depth; a tag is free again once its `Done` was handed out. Protocols with
-/// request ids carry the tag in them; those without remember the order.
+/// The protocol state of one connection. Each outstanding operation has a tag below `depth`, which can be reused after its
+/// `Completion`. Protocols with request ids encode the tag in the id, and the others rely on the order of responses.
 pub trait Driver: Sized {
-    /// Each message is a datagram, and is preceded by its length.
-    const DATAGRAMS: bool = false;
+    /// Whether the protocol uses UDP. In the buffers, each datagram is then preceded by its length.
+    const USES_DATAGRAMS: bool = false;
 
-    fn new(shape: &Arc<Shape>, depth: usize) -> Self;
+    fn new(spec: &Arc<RequestSpec>, depth: usize) -> Self;
 
-    /// How many `Root` operations prepare an empty server; key `n` is the nth, in order.
-    fn roots(shape: &Shape) -> u64;
+    /// The number of `CreateRoot` operations that an empty server needs. They run in order, with `Op::key` as the index.
+    fn root_count(spec: &RequestSpec) -> u64;
 
-    /// Writes the first bytes of a new connection, and forgets what was outstanding on an older one.
-    fn hello(&mut self, out: &mut Vec<u8>);
+    /// Writes the handshake of a new connection, and discards the pending requests of the previous connection.
+    fn handshake(&mut self, out: &mut Vec<u8>);
 
-    /// Whether operations may be sent: the handshake is done.
-    fn ready(&self) -> bool;
+    /// Whether the handshake is complete, so that operations may be sent.
+    fn is_ready(&self) -> bool;
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>);
 
-    /// Returns how many bytes it has consumed. Handshakes and the protocol's own requests are answered into `out`.
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, done: &mut Vec<Done>) -> Result<usize, Malformed>;
+    /// Decodes `input` into `completions` and returns the number of bytes consumed. Protocol-level replies, such as handshake
+    /// messages, are written to `out`.
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> Result<usize, DecodeError>;
 
-    /// Called when the connection was silent for some seconds: sends a heartbeat.
-    fn beat(&mut self, out: &mut Vec<u8>);
+    /// Writes a heartbeat. Called when the connection has been idle for several seconds.
+    fn heartbeat(&mut self, out: &mut Vec<u8>);
 }
 
 #[cfg(test)]
@@ -185,25 +191,25 @@ mod tests {
 
     #[test]
     fn keys_have_one_length_and_values_carry_their_stamp() {
-        let shape = Shape {
+        let spec = RequestSpec {
             protocol: Protocol::Zk,
             prefix: "/p/".into(),
             digits: 6,
             keys: 10_000,
             value: vec![b'v'; 12],
             read_mode: ReadMode::Local,
-            record: Record::A,
-            checked: false,
+            dns_record_type: DnsRecordType::A,
+            records_history: false,
             batch: 1,
-            seen: Default::default(),
-            access: Access::default(),
+            seen_revisions: Default::default(),
+            access: SecurityConfig::default(),
         };
         let mut out = Vec::new();
-        shape.push_key(0, &mut out);
-        shape.push_key(7_040, &mut out);
+        spec.push_key(0, &mut out);
+        spec.push_key(7_040, &mut out);
         assert_eq!(out, b"/p/000000/p/007040");
         out.clear();
-        shape.push_value(0x0102_0304, &mut out);
+        spec.push_value(0x0102_0304, &mut out);
         assert_eq!(out.len(), 12);
         assert_eq!(stamp_of(&out), 0x0102_0304);
         assert_eq!(stamp_of(b"short"), 0);

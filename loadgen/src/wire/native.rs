@@ -1,4 +1,5 @@
-//! quorate's own protocol: framed archives, pipelined. Replies come in any order, and have the number of their request.
+//! The driver for quorate's native protocol, which pipelines framed rkyv archives. Replies arrive in any order and carry the
+//! request id.
 //!
 //! Keys and values have fixed lengths within a run. So each request is copied from a template, and its key and value are
 //! overwritten in place.
@@ -7,307 +8,335 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_protocol::ops::{
-    Compare, Found, Must, Node, Op as KvOp, Put, Query, Range, Record, Step, Target, Txn, Write, reply_flag,
+    Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write,
+    reply_flag,
 };
 use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{self, Ask, BODY_MAX, Fault, Front, HEAD, Hello, Say, Welcome};
+use quorate_protocol::wire::{
+    self, BODY_MAX, ErrorCode, HEADER_BYTES, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
+};
 
-use super::{Done, Driver, Kind, Malformed, Op, Rmw, STAMPED, Shape, Verdict, stamp_of};
-use crate::words::ReadMode;
+use super::{
+    Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
+};
+use crate::types::ReadMode;
 
-/// A whole frame; only the request's number, keys, stamps and a revision change.
+/// A pre-encoded request frame, with the offsets at which keys, stamps and the revision are patched.
 struct Template {
     frame: Vec<u8>,
-    keys: Vec<usize>,
-    values: Vec<usize>,
-    revision: Option<usize>,
+    key_offsets: Vec<usize>,
+    value_offsets: Vec<usize>,
+    revision_offset: Option<usize>,
 }
 
-/// The handshake and the frames of one connection, for the driver and the crowd.
+/// The handshake and framing of one connection. Both the driver and the client pool use it.
 #[derive(Default)]
 pub struct Connection {
-    /// The server has answered the handshake, and speaks this protocol.
+    /// Whether the server has completed the handshake.
     pub ready: bool,
 }
 
 impl Connection {
-    pub fn hello(&mut self, out: &mut Vec<u8>) {
+    pub fn handshake(&mut self, out: &mut Vec<u8>) {
         self.ready = false;
-        wire::put_frame(out, Ask::Hello as u8, 0, &Hello::default().encode());
+        wire::put_frame(out, RequestKind::Hello as u8, 0, &Hello::default().encode());
     }
 
-    /// The next frame, except answers to pings.
-    pub fn take<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(wire::Head, &'a [u8])>, Malformed> {
+    /// Takes the next frame from `input`, skipping the handshake response and pongs.
+    pub fn next_frame<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<(wire::Header, &'a [u8])>, DecodeError> {
         loop {
             match wire::take_frame(input, BODY_MAX) {
-                Ok(Front::Need(_)) => return Ok(None),
-                Ok(Front::Frame(head, _)) if head.kind == Say::Pong as u8 => {}
-                Ok(Front::Frame(head, body)) if self.ready => return Ok(Some((head, body))),
-                Ok(Front::Frame(head, body)) => {
-                    if head.kind != Say::Welcome as u8 || Welcome::decode(body).is_none() {
-                        return Err(Malformed("the server does not answer as quorate does".into()));
+                Ok(ParseResult::Incomplete(_)) => return Ok(None),
+                Ok(ParseResult::Frame(header, _)) if header.kind == ResponseKind::Pong as u8 => {}
+                Ok(ParseResult::Frame(header, body)) if self.ready => return Ok(Some((header, body))),
+                Ok(ParseResult::Frame(header, body)) => {
+                    if header.kind != ResponseKind::Welcome as u8 || Welcome::decode(body).is_none() {
+                        return Err(DecodeError("the server does not answer as quorate does".into()));
                     }
                     self.ready = true;
                 }
-                Err(malformed) => return Err(Malformed(malformed.to_string())),
+                Err(error) => return Err(DecodeError(error.to_string())),
             }
         }
     }
 }
 
-pub struct Native {
-    shape: Arc<Shape>,
+pub struct NativeDriver {
+    spec: Arc<RequestSpec>,
     write: Template,
     read: Template,
-    audit: Template,
-    guard: Template,
-    kinds: Vec<Kind>,
-    rmws: Vec<Rmw>,
+    verify_read: Template,
+    cas: Template,
+    kinds: Vec<OpKind>,
+    rmw_states: Vec<RmwState>,
     connection: Connection,
     key: Vec<u8>,
 }
 
-impl Driver for Native {
-    fn new(shape: &Arc<Shape>, depth: usize) -> Native {
-        let (keys, values) = (vec![0; shape.key_len()], shape.value.clone());
-        let flipped = vec![0xff; shape.key_len()];
+impl Driver for NativeDriver {
+    fn new(spec: &Arc<RequestSpec>, depth: usize) -> NativeDriver {
+        let (keys, values) = (vec![0; spec.key_len()], spec.value.clone());
+        let flipped_key = vec![0xff; spec.key_len()];
         let write = |key: &[u8], value: &[u8]| {
             let put = Put { key: key.into(), value: value.into(), ..Put::default() };
-            Write { ops: vec![KvOp::Put(put); shape.batch] }.encode()
+            Write { ops: vec![KvOp::Put(put); spec.batch] }.encode()
         };
         let read = |key: &[u8]| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
-        let bent: Vec<u8> = values.iter().map(|byte| !byte).collect();
-        let find_keys = differing(&read(&keys), &read(&flipped), keys.len());
-        let template = |ask: Ask, body: Vec<u8>, keys: &[usize], values: &[usize]| {
+        let flipped_value: Vec<u8> = values.iter().map(|byte| !byte).collect();
+        let read_key_offsets = diff_offsets(&read(&keys), &read(&flipped_key), keys.len());
+        let template = |kind: RequestKind, body: Vec<u8>, keys: &[usize], values: &[usize]| {
             let mut frame = Vec::new();
-            wire::put_frame(&mut frame, ask as u8, 0, &body);
-            let behind = |at: &[usize]| at.iter().map(|at| at + HEAD).collect();
-            Template { frame, keys: behind(keys), values: behind(values), revision: None }
+            wire::put_frame(&mut frame, kind as u8, 0, &body);
+            let after_header = |offset: &[usize]| offset.iter().map(|offset| offset + HEADER_BYTES).collect();
+            Template {
+                frame,
+                key_offsets: after_header(keys),
+                value_offsets: after_header(values),
+                revision_offset: None,
+            }
         };
-        let guard = |key: &[u8], value: &[u8], revision| guarded(key.into(), value.into(), revision, true);
-        let plain = guard(&keys, &values, 0);
-        let revision = differing(&plain, &guard(&keys, &values, u64::MAX), 8);
-        let guard = Template {
-            revision: revision.first().map(|at| at + HEAD),
+        let cas = |key: &[u8], value: &[u8], revision| encode_cas(key.into(), value.into(), revision, true);
+        let cas_body = cas(&keys, &values, 0);
+        let revision = diff_offsets(&cas_body, &cas(&keys, &values, u64::MAX), 8);
+        let cas = Template {
+            revision_offset: revision.first().map(|offset| offset + HEADER_BYTES),
             ..template(
-                Ask::Write,
-                plain.clone(),
-                &differing(&plain, &guard(&flipped, &values, 0), keys.len()),
-                &differing(&plain, &guard(&keys, &bent, 0), values.len()),
+                RequestKind::Write,
+                cas_body.clone(),
+                &diff_offsets(&cas_body, &cas(&flipped_key, &values, 0), keys.len()),
+                &diff_offsets(&cas_body, &cas(&keys, &flipped_value, 0), values.len()),
             )
         };
-        let reads = match shape.read_mode {
-            ReadMode::Local => Ask::ReadLocal,
-            ReadMode::Linearizable | ReadMode::Leased => Ask::Read,
+        let read_kind = match spec.read_mode {
+            ReadMode::Local => RequestKind::ReadLocal,
+            ReadMode::Linearizable | ReadMode::Leased => RequestKind::Read,
         };
-        Native {
+        NativeDriver {
             write: template(
-                Ask::Write,
+                RequestKind::Write,
                 write(&keys, &values),
-                &differing(&write(&keys, &values), &write(&flipped, &values), keys.len()),
-                &differing(&write(&keys, &values), &write(&keys, &bent), values.len()),
+                &diff_offsets(&write(&keys, &values), &write(&flipped_key, &values), keys.len()),
+                &diff_offsets(&write(&keys, &values), &write(&keys, &flipped_value), values.len()),
             ),
-            read: template(reads, read(&keys), &find_keys, &[]),
-            audit: template(Ask::Read, read(&keys), &find_keys, &[]),
-            guard,
-            kinds: vec![Kind::Read; depth],
-            rmws: vec![Rmw::default(); depth],
+            read: template(read_kind, read(&keys), &read_key_offsets, &[]),
+            verify_read: template(RequestKind::Read, read(&keys), &read_key_offsets, &[]),
+            cas,
+            kinds: vec![OpKind::Read; depth],
+            rmw_states: vec![RmwState::default(); depth],
             connection: Connection::default(),
-            key: Vec::with_capacity(shape.key_len()),
-            shape: shape.clone(),
+            key: Vec::with_capacity(spec.key_len()),
+            spec: spec.clone(),
         }
     }
 
-    fn roots(_shape: &Shape) -> u64 {
+    fn root_count(_spec: &RequestSpec) -> u64 {
         0
     }
 
-    fn hello(&mut self, out: &mut Vec<u8>) {
-        self.connection.hello(out);
+    fn handshake(&mut self, out: &mut Vec<u8>) {
+        self.connection.handshake(out);
     }
 
-    fn ready(&self) -> bool {
+    fn is_ready(&self) -> bool {
         self.connection.ready
     }
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         self.kinds[tag as usize] = op.kind;
-        if op.kind == Kind::Scan {
+        if op.kind == OpKind::Scan {
             self.key.clear();
-            self.shape.push_key(op.key, &mut self.key);
+            self.spec.push_key(op.key, &mut self.key);
             let limit = op.stamp as u32;
             let range = Range { key: self.key.clone(), end: vec![0], limit, ..Range::default() };
-            let ask = if self.shape.read_mode == ReadMode::Local { Ask::ReadLocal } else { Ask::Read };
-            return wire::put_frame(out, ask as u8, u64::from(tag), &Query::Range(range).encode());
+            let kind = if self.spec.read_mode == ReadMode::Local {
+                RequestKind::ReadLocal
+            } else {
+                RequestKind::Read
+            };
+            return wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
         }
         let template = match op.kind {
-            Kind::Root | Kind::Create | Kind::Write => &self.write,
-            Kind::Read => &self.read,
-            Kind::Audit => &self.audit,
-            Kind::Scan => unreachable!("sent above"),
-            Kind::Guard => &self.guard,
-            Kind::Rmw => &self.read,
+            OpKind::CreateRoot | OpKind::Create | OpKind::Write => &self.write,
+            OpKind::Read => &self.read,
+            OpKind::VerifyRead => &self.verify_read,
+            OpKind::Scan => unreachable!("sent above"),
+            OpKind::CompareAndSwap => &self.cas,
+            OpKind::Rmw => &self.read,
         };
-        self.rmws[tag as usize] = Rmw { key: op.key, stamp: op.stamp, ..Rmw::default() };
-        let from = out.len();
+        self.rmw_states[tag as usize] = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
+        let start = out.len();
         out.extend_from_slice(&template.frame);
-        let frame = &mut out[from..];
+        let frame = &mut out[start..];
         frame[8..16].copy_from_slice(&u64::from(tag).to_le_bytes());
-        for (nth, &at) in template.keys.iter().enumerate() {
+        for (index, &offset) in template.key_offsets.iter().enumerate() {
             self.key.clear();
-            // A batch at the last key continues with the first ones. An inserted key lies behind all of them.
-            let is_own = nth == 0 || op.kind == Kind::Guard;
-            let key = if is_own { op.key } else { (op.key + nth as u64) % self.shape.keys };
-            self.shape.push_key(key, &mut self.key);
-            frame[at..at + self.key.len()].copy_from_slice(&self.key);
+            // The further keys of a batch wrap around. The first key must not wrap, because an inserted key lies beyond
+            // `spec.keys`.
+            let uses_op_key = index == 0 || op.kind == OpKind::CompareAndSwap;
+            let key = if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.keys };
+            self.spec.push_key(key, &mut self.key);
+            frame[offset..offset + self.key.len()].copy_from_slice(&self.key);
         }
-        if let Some(at) = template.revision {
-            let seen = self.shape.seen[op.key as usize].load(Ordering::Relaxed);
-            frame[at..at + 8].copy_from_slice(&seen.to_le_bytes());
+        if let Some(offset) = template.revision_offset {
+            let seen_revision = self.spec.seen_revisions[op.key as usize].load(Ordering::Relaxed);
+            frame[offset..offset + 8].copy_from_slice(&seen_revision.to_le_bytes());
         }
-        if self.shape.value.len() >= STAMPED {
-            for &at in &template.values {
-                frame[at..at + STAMPED].copy_from_slice(&op.stamp.to_le_bytes());
+        if self.spec.value.len() >= STAMP_LEN {
+            for &offset in &template.value_offsets {
+                frame[offset..offset + STAMP_LEN].copy_from_slice(&op.stamp.to_le_bytes());
             }
         }
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, done: &mut Vec<Done>) -> Result<usize, Malformed> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> Result<usize, DecodeError> {
         let mut rest = input;
-        while let Some((head, body)) = self.connection.take(&mut rest)? {
-            self.on_frame(&head, body, out, done)?;
+        while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
+            self.on_frame(&header, body, out, completions)?;
         }
         Ok(input.len() - rest.len())
     }
 
-    fn beat(&mut self, out: &mut Vec<u8>) {
-        wire::put_frame(out, Ask::Ping as u8, self.kinds.len() as u64, &[]);
+    fn heartbeat(&mut self, out: &mut Vec<u8>) {
+        wire::put_frame(out, RequestKind::Ping as u8, self.kinds.len() as u64, &[]);
     }
 }
 
-impl Native {
+impl NativeDriver {
     fn on_frame(
         &mut self,
-        head: &wire::Head,
+        header: &wire::Header,
         body: &[u8],
         out: &mut Vec<u8>,
-        done: &mut Vec<Done>,
-    ) -> Result<(), Malformed> {
-        let stray = || Malformed(format!("a reply to request {}, which was never sent", head.request));
-        let tag = head.request as u32;
-        let kind = *self.kinds.get(head.request as usize).ok_or_else(stray)?;
-        let mut end = Done { tag, verdict: Verdict::Ok, revision: 0, stamp: 0 };
-        if head.kind == Say::Reply as u8 {
+        completions: &mut Vec<Completion>,
+    ) -> Result<(), DecodeError> {
+        let unexpected_reply =
+            || DecodeError(format!("a reply to request {}, which was never sent", header.request_id));
+        let tag = header.request_id as u32;
+        let kind = *self.kinds.get(header.request_id as usize).ok_or_else(unexpected_reply)?;
+        let mut completion = Completion { tag, verdict: Verdict::Ok, revision: 0, stamp: 0 };
+        if header.kind == ResponseKind::Reply as u8 {
             let mut rest = body;
             let reply =
-                Reply::take(&mut rest).ok_or_else(|| Malformed("a reply that does not parse".into()))?;
-            end.revision = reply.revision;
+                Reply::decode(&mut rest).ok_or_else(|| DecodeError("a reply that does not parse".into()))?;
+            completion.revision = reply.revision;
             if reply.status != Status::Ok {
-                end.verdict = Verdict::Failed(reply.status as i32);
-            } else if kind == Kind::Rmw {
+                completion.verdict = Verdict::Failed(reply.status as i32);
+            } else if kind == OpKind::Rmw {
                 match self.on_rmw(tag, &reply, out) {
-                    Some(again) => end.stamp = again,
+                    Some(retries) => completion.stamp = retries,
                     None => return Ok(()),
                 }
-            } else if kind == Kind::Guard {
-                match self.on_guard(tag, &reply, out) {
-                    Some(again) => end.stamp = again,
+            } else if kind == OpKind::CompareAndSwap {
+                match self.on_cas(tag, &reply, out) {
+                    Some(retries) => completion.stamp = retries,
                     None => return Ok(()),
                 }
-            } else if let (Kind::Create, Some(seen)) =
-                (kind, self.shape.seen.get(self.rmws[tag as usize].key as usize))
+            } else if let (OpKind::Create, Some(seen_revision)) =
+                (kind, self.spec.seen_revisions.get(self.rmw_states[tag as usize].key as usize))
             {
-                seen.fetch_max(reply.revision, Ordering::Relaxed);
-            } else if kind.is_read() && self.shape.checked {
+                seen_revision.fetch_max(reply.revision, Ordering::Relaxed);
+            } else if kind.is_read() && self.spec.records_history {
                 // A history needs the revision of the key, not that of the realm.
-                let record = Found::open(reply.body).and_then(|found| Record::take(&mut { found.bytes }));
-                end.revision = record.map_or(0, |record| record.modified);
-                end.stamp = record.map_or(0, |record| stamp_of(record.value));
+                let record =
+                    RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
+                completion.revision = record.map_or(0, |record| record.mod_revision);
+                completion.stamp = record.map_or(0, |record| stamp_of(record.value));
             }
-        } else if head.kind == Say::Error as u8 {
+        } else if header.kind == ResponseKind::Error as u8 {
             let code = body.first_chunk().map_or(0, |code| u16::from_le_bytes(*code));
-            end.verdict = if code == Fault::Unknown as u16 {
+            completion.verdict = if code == ErrorCode::UnknownOutcome as u16 {
                 Verdict::Unknown(i32::from(code))
             } else {
                 Verdict::Failed(i32::from(code))
             };
         } else {
-            return Err(Malformed(format!("an unexpected frame of kind {}", head.kind)));
+            return Err(DecodeError(format!("an unexpected frame of kind {}", header.kind)));
         }
-        done.push(end);
+        completions.push(completion);
         Ok(())
     }
 }
 
-impl Native {
-    /// Returns the number of repetitions once the key is written; `None`: another request was sent.
+impl NativeDriver {
+    /// Advances a read-modify-write. Returns the retry count once the key is written, or `None` if another request was sent.
     fn on_rmw(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> Option<u64> {
-        let mut rmw = self.rmws[tag as usize];
-        if !rmw.writing {
-            let record = Found::open(reply.body).and_then(|found| Record::take(&mut { found.bytes }));
+        let mut rmw = self.rmw_states[tag as usize];
+        if !rmw.is_writing {
+            let record =
+                RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
             let (mut key, mut value) = (Vec::new(), Vec::new());
-            self.shape.push_key(rmw.key, &mut key);
-            self.shape.push_value(rmw.stamp, &mut value);
-            let body = guarded(key, value, record.map_or(0, |record| record.modified), false);
-            wire::put_frame(out, Ask::Write as u8, u64::from(tag), &body);
-            rmw.writing = true;
+            self.spec.push_key(rmw.key, &mut key);
+            self.spec.push_value(rmw.stamp, &mut value);
+            let body = encode_cas(key, value, record.map_or(0, |record| record.mod_revision), false);
+            wire::put_frame(out, RequestKind::Write as u8, u64::from(tag), &body);
+            rmw.is_writing = true;
         } else if reply.flags & reply_flag::SUCCEEDED == 0 {
-            let again = rmw.again + 1;
-            self.encode(&Op { kind: Kind::Rmw, key: rmw.key, stamp: rmw.stamp }, tag, out);
-            rmw = Rmw { again, ..self.rmws[tag as usize] };
+            let retries = rmw.retries + 1;
+            self.encode(&Op { kind: OpKind::Rmw, key: rmw.key, stamp: rmw.stamp }, tag, out);
+            rmw = RmwState { retries, ..self.rmw_states[tag as usize] };
         } else {
-            return Some(rmw.again);
+            return Some(rmw.retries);
         }
-        self.rmws[tag as usize] = rmw;
+        self.rmw_states[tag as usize] = rmw;
         None
     }
 
-    /// Reads the answer to a conditional write. If another client has changed the key, the write is tried again with the
-    /// new revision. Returns what `on_rmw` does.
-    fn on_guard(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> Option<u64> {
-        let rmw = self.rmws[tag as usize];
-        let held = reply.flags & reply_flag::SUCCEEDED != 0;
-        let revision = if held {
+    /// Handles the reply to a compare-and-swap. Returns the retry count on success. On a conflict, retries with the new revision
+    /// and returns `None`.
+    fn on_cas(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> Option<u64> {
+        let rmw = self.rmw_states[tag as usize];
+        let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
+        let revision = if succeeded {
             reply.revision
         } else {
-            let range = Reply::take(&mut { reply.body });
-            let record = range.and_then(|range| Record::take(&mut Found::open(range.body)?.bytes));
-            record.map_or(0, |record| record.modified)
+            let range = Reply::decode(&mut { reply.body });
+            let record = range.and_then(|range| Record::decode(&mut RangeResult::parse(range.body)?.bytes));
+            record.map_or(0, |record| record.mod_revision)
         };
-        self.shape.seen[rmw.key as usize].fetch_max(revision, Ordering::Relaxed);
-        if held {
-            return Some(rmw.again);
+        self.spec.seen_revisions[rmw.key as usize].fetch_max(revision, Ordering::Relaxed);
+        if succeeded {
+            return Some(rmw.retries);
         }
-        self.encode(&Op { kind: Kind::Guard, key: rmw.key, stamp: rmw.stamp }, tag, out);
-        self.rmws[tag as usize].again = rmw.again + 1;
+        self.encode(&Op { kind: OpKind::CompareAndSwap, key: rmw.key, stamp: rmw.stamp }, tag, out);
+        self.rmw_states[tag as usize].retries = rmw.retries + 1;
         None
     }
 }
 
-/// Puts a key if its last change has this revision. Otherwise the key is read, if `or_get` is set.
-fn guarded(key: Vec<u8>, value: Vec<u8>, revision: u64, or_get: bool) -> Vec<u8> {
+/// Encodes a transaction that writes the key if its mod revision equals `revision`. With `or_get`, the failure branch reads the
+/// key.
+fn encode_cas(key: Vec<u8>, value: Vec<u8>, revision: u64, get_on_failure: bool) -> Vec<u8> {
     let target = Target::Mod(revision);
-    let same = Compare { key: key.clone(), end: Vec::new(), must_be: Must::Equal, target };
-    let look = or_get.then(|| Step::Range(Range { key: key.clone(), ..Range::default() }));
+    let is_unchanged = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target };
+    let get = get_on_failure.then(|| Step::Range(Range { key: key.clone(), ..Range::default() }));
     let then = vec![Step::Put(Put { key, value, ..Put::default() })];
-    let node = Node { compares: vec![same], then, otherwise: look.into_iter().collect() };
+    let node = Node { compares: vec![is_unchanged], then, otherwise: get.into_iter().collect() };
     KvOp::Txn(Txn { nodes: vec![node] }).encode()
 }
 
-/// Where two archives differ: the beginnings of runs of `length` bytes.
-fn differing(one: &[u8], other: &[u8], length: usize) -> Vec<usize> {
-    assert_eq!(one.len(), other.len());
-    let mut found = Vec::new();
-    let mut at = 0;
-    while at < one.len() {
-        if length > 0 && one[at] != other[at] {
-            found.push(at);
-            at += length;
+/// Returns the start of each run of `length` bytes in which two encodings differ. This locates a field without knowing the
+/// archive's layout.
+fn diff_offsets(left: &[u8], right: &[u8], length: usize) -> Vec<usize> {
+    assert_eq!(left.len(), right.len());
+    let mut offsets = Vec::new();
+    let mut offset = 0;
+    while offset < left.len() {
+        if length > 0 && left[offset] != right[offset] {
+            offsets.push(offset);
+            offset += length;
         } else {
-            at += 1;
+            offset += 1;
         }
     }
-    found
+    offsets
 }
 
 #[cfg(test)]
@@ -316,29 +345,29 @@ mod tests {
     use quorate_protocol::reply;
 
     use super::*;
-    use crate::wire::access::Access;
-    use crate::words::Protocol;
+    use crate::types::Protocol;
+    use crate::wire::access::SecurityConfig;
 
-    fn driver(batch: usize, value: usize) -> Native {
-        let shape = Shape {
+    fn driver(batch: usize, value: usize) -> NativeDriver {
+        let spec = RequestSpec {
             protocol: Protocol::Native,
             prefix: "loadgen/k".into(),
             digits: 4,
             keys: 1000,
             value: vec![b'v'; value],
             read_mode: ReadMode::Local,
-            record: Default::default(),
-            checked: true,
-            seen: Default::default(),
+            dns_record_type: Default::default(),
+            records_history: true,
+            seen_revisions: Default::default(),
             batch,
-            access: Access::default(),
+            access: SecurityConfig::default(),
         };
-        Native::new(&Arc::new(shape), 8)
+        NativeDriver::new(&Arc::new(spec), 8)
     }
 
-    fn body(frame: &[u8]) -> (wire::Head, &[u8]) {
+    fn body(frame: &[u8]) -> (wire::Header, &[u8]) {
         match wire::take_frame(&mut { frame }, BODY_MAX) {
-            Ok(Front::Frame(head, body)) => (head, body),
+            Ok(ParseResult::Frame(header, body)) => (header, body),
             other => panic!("{other:?}"),
         }
     }
@@ -348,27 +377,27 @@ mod tests {
         for (batch, value) in [(1, 100), (3, 8), (2, 0), (1, 3)] {
             let mut native = driver(batch, value);
             let mut out = Vec::new();
-            native.encode(&Op { kind: Kind::Write, key: 998, stamp: 0x55 }, 5, &mut out);
-            let (head, body) = body(&out);
-            assert_eq!((head.kind, head.request), (Ask::Write as u8, 5));
+            native.encode(&Op { kind: OpKind::Write, key: 998, stamp: 0x55 }, 5, &mut out);
+            let (header, body) = body(&out);
+            assert_eq!((header.kind, header.request_id), (RequestKind::Write as u8, 5));
             let write = Write::open(body).expect("an archive");
             assert_eq!(write.ops.len(), batch);
-            for (nth, op) in write.ops.iter().enumerate() {
+            for (index, op) in write.ops.iter().enumerate() {
                 let ArchivedOp::Put(put) = op else { panic!("not a put") };
-                assert_eq!(put.key.as_slice(), format!("loadgen/k{:04}", (998 + nth) % 1000).as_bytes());
+                assert_eq!(put.key.as_slice(), format!("loadgen/k{:04}", (998 + index) % 1000).as_bytes());
                 assert_eq!(put.value.len(), value);
                 assert_eq!(stamp_of(&put.value), if value >= 8 { 0x55 } else { 0 });
             }
         }
         let mut out = Vec::new();
-        driver(1, 100).encode(&Op { kind: Kind::Create, key: 1005, stamp: 1 }, 1, &mut out);
+        driver(1, 100).encode(&Op { kind: OpKind::Create, key: 1005, stamp: 1 }, 1, &mut out);
         let write = Write::open(body(&out).1).expect("an archive");
         let ArchivedOp::Put(put) = &write.ops[0] else { panic!("not a put") };
         assert_eq!(put.key.as_slice(), b"loadgen/k1005", "a new key is new, not one of the first again");
         let mut out = Vec::new();
-        driver(1, 100).encode(&Op { kind: Kind::Audit, key: 7, stamp: 0 }, 1, &mut out);
-        let (head, body) = body(&out);
-        assert_eq!(head.kind, Ask::Read as u8);
+        driver(1, 100).encode(&Op { kind: OpKind::VerifyRead, key: 7, stamp: 0 }, 1, &mut out);
+        let (header, body) = body(&out);
+        assert_eq!(header.kind, RequestKind::Read as u8);
         let ArchivedQuery::Range(range) = Query::open(body).expect("an archive") else {
             panic!("not a range")
         };
@@ -376,78 +405,93 @@ mod tests {
     }
 
     #[test]
-    fn a_guard_asks_for_the_revision_seen_last_and_again_for_the_new_one() {
-        let shape = Shape {
-            seen: (0..1000).map(|_| std::sync::atomic::AtomicU64::default()).collect(),
-            ..Shape::clone(&driver(1, 100).shape)
+    fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
+        let spec = RequestSpec {
+            seen_revisions: (0..1000).map(|_| std::sync::atomic::AtomicU64::default()).collect(),
+            ..RequestSpec::clone(&driver(1, 100).spec)
         };
-        let mut native = Native::new(&Arc::new(shape), 8);
+        let mut native = NativeDriver::new(&Arc::new(spec), 8);
         native.connection.ready = true;
-        native.shape.seen[7].store(0x0102_0304, Ordering::Relaxed);
-        let (mut out, mut done) = (Vec::new(), Vec::new());
-        native.encode(&Op { kind: Kind::Guard, key: 7, stamp: 0x55 }, 3, &mut out);
-        let asked = |out: &[u8]| {
+        native.spec.seen_revisions[7].store(0x0102_0304, Ordering::Relaxed);
+        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        native.encode(&Op { kind: OpKind::CompareAndSwap, key: 7, stamp: 0x55 }, 3, &mut out);
+        let parse_request = |out: &[u8]| {
             let write = Write::open(body(out).1).expect("an archive");
             let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
             let ArchivedTarget::Mod(revision) = &txn.nodes[0].compares[0].target else {
                 panic!("no revision")
             };
-            let (ArchivedStep::Put(put), ArchivedStep::Range(look)) =
+            let (ArchivedStep::Put(put), ArchivedStep::Range(get)) =
                 (&txn.nodes[0].then[0], &txn.nodes[0].otherwise[0])
             else {
                 panic!("no put or get")
             };
-            let keys = [&txn.nodes[0].compares[0].key, &put.key, &look.key];
+            let keys = [&txn.nodes[0].compares[0].key, &put.key, &get.key];
             assert!(keys.iter().all(|key| key.as_slice() == b"loadgen/k0007"), "{keys:?}");
             (revision.to_native(), stamp_of(&put.value), put.value.len())
         };
-        assert_eq!(asked(&out), (0x0102_0304, 0x55, 100));
-        let answer = |flags, inner: &[u8]| {
+        assert_eq!(parse_request(&out), (0x0102_0304, 0x55, 100));
+        let response = |flags, inner: &[u8]| {
             let mut frame = Vec::new();
-            wire::put_frame_with(&mut frame, Say::Reply as u8, 3, |out| {
+            wire::put_frame_with(&mut frame, ResponseKind::Reply as u8, 3, |out| {
                 let start = reply::begin(out);
                 out.extend_from_slice(inner);
                 reply::finish(out, start, Status::Ok, flags, 0x0102_0399);
             });
             frame
         };
-        // Another client has changed it: the answer has the current record.
-        let mut found = [1u64.to_le_bytes().to_vec(), vec![1, 0, 0, 0, 0, 0, 0, 0]].concat();
-        [0x0102_0388u64, 2, 1, 0].iter().for_each(|word| found.extend_from_slice(&word.to_le_bytes()));
-        found.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, b'k', 0, 0, 0, 0, 0, 0, 0]);
+        // Another client has changed the key, so the reply contains the current record.
+        let mut result = [1u64.to_le_bytes().to_vec(), vec![1, 0, 0, 0, 0, 0, 0, 0]].concat();
+        [0x0102_0388u64, 2, 1, 0].iter().for_each(|word| result.extend_from_slice(&word.to_le_bytes()));
+        result.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, b'k', 0, 0, 0, 0, 0, 0, 0]);
         let mut range = Vec::new();
         let start = reply::begin(&mut range);
-        range.extend_from_slice(&found);
+        range.extend_from_slice(&result);
         reply::finish(&mut range, start, Status::Ok, 0, 5);
         out.clear();
-        native.decode(&answer(0, &range), &mut out, &mut done).expect("valid");
-        assert_eq!((asked(&out).0, done.len()), (0x0102_0388, 0));
-        native.decode(&answer(reply_flag::SUCCEEDED, &[]), &mut out, &mut done).expect("valid");
-        assert_eq!((done[0].verdict, done[0].stamp), (Verdict::Ok, 1));
-        assert_eq!(native.shape.seen[7].load(Ordering::Relaxed), 0x0102_0399);
+        native.decode(&response(0, &range), &mut out, &mut completions).expect("valid");
+        assert_eq!((parse_request(&out).0, completions.len()), (0x0102_0388, 0));
+        native.decode(&response(reply_flag::SUCCEEDED, &[]), &mut out, &mut completions).expect("valid");
+        assert_eq!((completions[0].verdict, completions[0].stamp), (Verdict::Ok, 1));
+        assert_eq!(native.spec.seen_revisions[7].load(Ordering::Relaxed), 0x0102_0399);
     }
 
     #[test]
-    fn replies_are_matched_by_number_and_faults_keep_their_meaning() {
+    fn replies_are_matched_by_id_and_errors_map_to_verdicts() {
         let mut native = driver(1, 16);
-        let (mut out, mut done) = (Vec::new(), Vec::new());
-        native.hello(&mut out);
+        let (mut out, mut completions) = (Vec::new(), Vec::new());
+        native.handshake(&mut out);
         let mut input = Vec::new();
-        wire::put_frame(&mut input, Say::Welcome as u8, 0, &Welcome { body_max: 9 }.encode());
+        wire::put_frame(&mut input, ResponseKind::Welcome as u8, 0, &Welcome { body_max: 9 }.encode());
         for tag in 0..3 {
-            native.encode(&Op { kind: Kind::Write, key: 1, stamp: 1 }, tag, &mut out);
+            native.encode(&Op { kind: OpKind::Write, key: 1, stamp: 1 }, tag, &mut out);
         }
-        wire::put_frame_with(&mut input, Say::Reply as u8, 2, |body| reply::bare(body, Status::Ok, 77));
-        wire::put_frame(&mut input, Say::Error as u8, 0, &(Fault::Unknown as u16).to_le_bytes());
-        wire::put_frame(&mut input, Say::Error as u8, 1, &(Fault::Unconfirmed as u16).to_le_bytes());
-        assert_eq!(native.decode(&input, &mut out, &mut done), Ok(input.len()));
-        let ends: Vec<_> = done.iter().map(|end| (end.tag, end.verdict, end.revision)).collect();
+        wire::put_frame_with(&mut input, ResponseKind::Reply as u8, 2, |body| {
+            reply::write_status(body, Status::Ok, 77)
+        });
+        wire::put_frame(
+            &mut input,
+            ResponseKind::Error as u8,
+            0,
+            &(ErrorCode::UnknownOutcome as u16).to_le_bytes(),
+        );
+        wire::put_frame(
+            &mut input,
+            ResponseKind::Error as u8,
+            1,
+            &(ErrorCode::Unconfirmed as u16).to_le_bytes(),
+        );
+        assert_eq!(native.decode(&input, &mut out, &mut completions), Ok(input.len()));
+        let outcomes: Vec<_> = completions
+            .iter()
+            .map(|completion| (completion.tag, completion.verdict, completion.revision))
+            .collect();
         assert_eq!(
-            ends,
+            outcomes,
             [
                 (2, Verdict::Ok, 77),
-                (0, Verdict::Unknown(Fault::Unknown as i32), 0),
-                (1, Verdict::Failed(Fault::Unconfirmed as i32), 0)
+                (0, Verdict::Unknown(ErrorCode::UnknownOutcome as i32), 0),
+                (1, Verdict::Failed(ErrorCode::Unconfirmed as i32), 0)
             ]
         );
     }

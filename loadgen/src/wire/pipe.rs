@@ -1,4 +1,4 @@
-//! One socket with its two buffers. Nothing here allocates once the buffers have their size.
+//! A non-blocking socket with input and output buffers. It does not allocate once the buffers have grown to their working size.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,91 +6,100 @@ use std::net::{SocketAddr, TcpStream};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
 use rustls::ClientConnection;
 
-use crate::wire::access::Tls;
-use crate::wire::dns::ANSWER_MAX;
+use crate::wire::access::TlsConfig;
+use crate::wire::dns::RESPONSE_BYTES_MAX;
 
-const FIRST_INPUT: usize = 32 << 10;
-const LEAST_SPACE: usize = 1 << 10;
-/// The bytes of a datagram's length, which precede it.
-const LENGTH: usize = 2;
+const INITIAL_BUFFER_BYTES: usize = 32 << 10;
+const FREE_SPACE_MIN: usize = 1 << 10;
+/// The size of the length prefix of a buffered datagram.
+const PREFIX_LEN: usize = 2;
 
 #[derive(Debug)]
-pub struct Pipe {
-    /// May also be a connected socket for datagrams: it is read and written the same way.
+pub struct BufferedSocket {
+    /// With `is_datagram`, this wraps a connected UDP socket, which supports the same read and write calls.
     stream: TcpStream,
     /// Each message is one datagram, and is preceded by its length in both buffers.
-    datagrams: bool,
+    is_datagram: bool,
     tls: Option<Box<ClientConnection>>,
     input: Vec<u8>,
-    from: usize,
-    to: usize,
+    read_pos: usize,
+    write_pos: usize,
     /// Bytes to be sent; drivers append to it.
     pub out: Vec<u8>,
-    sent: usize,
+    sent_bytes: usize,
     pub bytes_in: u64,
     pub bytes_out: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Filled {
-    Some,
-    Nothing,
+pub enum FillResult {
+    Data,
+    WouldBlock,
     Closed,
 }
 
-impl Pipe {
-    pub fn new(stream: TcpStream) -> io::Result<Pipe> {
-        Pipe::sized(stream, FIRST_INPUT)
+impl BufferedSocket {
+    pub fn new(stream: TcpStream) -> io::Result<BufferedSocket> {
+        BufferedSocket::with_capacity(stream, INITIAL_BUFFER_BYTES)
     }
 
-    /// With buffers of `size` bytes at first: small ones for crowds of thousands.
-    pub fn sized(stream: TcpStream, size: usize) -> io::Result<Pipe> {
+    /// Wraps `stream` with buffers of `capacity` bytes initially. Pools with thousands of connections use small buffers.
+    pub fn with_capacity(stream: TcpStream, capacity: usize) -> io::Result<BufferedSocket> {
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
-        Ok(Pipe::over(stream, size))
+        Ok(BufferedSocket::from_stream(stream, capacity))
     }
 
-    fn over(stream: TcpStream, size: usize) -> Pipe {
-        Pipe {
+    fn from_stream(stream: TcpStream, capacity: usize) -> BufferedSocket {
+        BufferedSocket {
             stream,
-            datagrams: false,
+            is_datagram: false,
             tls: None,
-            input: vec![0; size],
-            from: 0,
-            to: 0,
-            out: Vec::with_capacity(size),
-            sent: 0,
+            input: vec![0; capacity],
+            read_pos: 0,
+            write_pos: 0,
+            out: Vec::with_capacity(capacity),
+            sent_bytes: 0,
             bytes_in: 0,
             bytes_out: 0,
         }
     }
 
-    pub fn datagrams(to: SocketAddr) -> io::Result<Pipe> {
-        let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    pub fn connect_udp(address: SocketAddr) -> io::Result<BufferedSocket> {
+        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-        rustix::net::connect(&socket, &to)?;
-        Ok(Pipe { datagrams: true, ..Pipe::over(TcpStream::from(socket), FIRST_INPUT) })
+        rustix::net::connect(&socket, &address)?;
+        Ok(BufferedSocket {
+            is_datagram: true,
+            ..BufferedSocket::from_stream(TcpStream::from(socket), INITIAL_BUFFER_BYTES)
+        })
     }
 
-    /// Starts to connect and returns at once. When the socket is writable, `connected` returns the outcome.
-    pub fn connect(to: SocketAddr, tls: Option<&Tls>) -> io::Result<Pipe> {
-        Pipe::connect_sized(to, tls, FIRST_INPUT)
+    /// Starts to connect and returns at once. When the socket is writable, `check_connected` returns the outcome.
+    pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>) -> io::Result<BufferedSocket> {
+        BufferedSocket::connect_with_capacity(address, tls, INITIAL_BUFFER_BYTES)
     }
 
-    pub fn connect_sized(to: SocketAddr, tls: Option<&Tls>, size: usize) -> io::Result<Pipe> {
-        let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    pub fn connect_with_capacity(
+        address: SocketAddr,
+        tls: Option<&TlsConfig>,
+        capacity: usize,
+    ) -> io::Result<BufferedSocket> {
+        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, Some(ipproto::TCP))?;
-        let mut pipe = match rustix::net::connect(&socket, &to) {
-            Ok(()) | Err(rustix::io::Errno::INPROGRESS) => Pipe::sized(TcpStream::from(socket), size)?,
+        let mut pipe = match rustix::net::connect(&socket, &address) {
+            Ok(()) | Err(rustix::io::Errno::INPROGRESS) => {
+                BufferedSocket::with_capacity(TcpStream::from(socket), capacity)?
+            }
             Err(other) => return Err(other.into()),
         };
-        pipe.tls = tls.map(|tls| tls.session(to)).transpose()?.map(Box::new);
+        pipe.tls = tls.map(|tls| tls.new_session(address)).transpose()?.map(Box::new);
         Ok(pipe)
     }
 
-    pub fn connected(&self) -> io::Result<()> {
+    pub fn check_connected(&self) -> io::Result<()> {
         sockopt::socket_error(&self.stream)?.map_err(io::Error::from)
     }
 
@@ -98,47 +107,48 @@ impl Pipe {
         &self.stream
     }
 
-    /// Reads once. If the buffer was filled, more input may wait; epoll reports it again.
-    pub fn fill(&mut self) -> io::Result<Filled> {
-        let least = if self.datagrams { LENGTH + usize::from(ANSWER_MAX) } else { LEAST_SPACE };
-        if self.from == self.to {
-            self.from = 0;
-            self.to = 0;
-        } else if self.input.len() - self.to < least {
-            self.input.copy_within(self.from..self.to, 0);
-            self.to -= self.from;
-            self.from = 0;
-            if self.input.len() - self.to < least {
+    /// Reads from the socket once. If more input remains, level-triggered epoll reports the socket again.
+    pub fn fill(&mut self) -> io::Result<FillResult> {
+        let min_space =
+            if self.is_datagram { PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX) } else { FREE_SPACE_MIN };
+        if self.read_pos == self.write_pos {
+            self.read_pos = 0;
+            self.write_pos = 0;
+        } else if self.input.len() - self.write_pos < min_space {
+            self.input.copy_within(self.read_pos..self.write_pos, 0);
+            self.write_pos -= self.read_pos;
+            self.read_pos = 0;
+            if self.input.len() - self.write_pos < min_space {
                 self.input.resize(self.input.len() * 2, 0);
             }
         }
         if self.tls.is_some() {
             return self.fill_tls();
         }
-        let skipped = if self.datagrams { LENGTH } else { 0 };
-        match self.stream.read(&mut self.input[self.to + skipped..]) {
-            Ok(0) if !self.datagrams => Ok(Filled::Closed),
+        let prefix_len = if self.is_datagram { PREFIX_LEN } else { 0 };
+        match self.stream.read(&mut self.input[self.write_pos + prefix_len..]) {
+            Ok(0) if !self.is_datagram => Ok(FillResult::Closed),
             Ok(count) => {
-                if self.datagrams {
-                    self.input[self.to..][..LENGTH].copy_from_slice(&(count as u16).to_be_bytes());
+                if self.is_datagram {
+                    self.input[self.write_pos..][..PREFIX_LEN].copy_from_slice(&(count as u16).to_be_bytes());
                 }
-                self.to += skipped + count;
+                self.write_pos += prefix_len + count;
                 self.bytes_in += count as u64;
-                Ok(Filled::Some)
+                Ok(FillResult::Data)
             }
-            Err(error) if is_wait(&error) => Ok(Filled::Nothing),
+            Err(error) if is_retryable(&error) => Ok(FillResult::WouldBlock),
             Err(error) => Err(error),
         }
     }
 
-    /// Takes all decrypted data, since epoll does not know of data that the TLS session holds.
-    fn fill_tls(&mut self) -> io::Result<Filled> {
+    /// Reads from the socket and drains all decrypted data, because epoll cannot report data that the TLS session has buffered.
+    fn fill_tls(&mut self) -> io::Result<FillResult> {
         let tls = self.tls.as_mut().expect("checked by the caller");
         let mut closed = false;
         match tls.read_tls(&mut self.stream) {
             Ok(0) => closed = true,
             Ok(count) => self.bytes_in += count as u64,
-            Err(error) if is_wait(&error) => return Ok(Filled::Nothing),
+            Err(error) if is_retryable(&error) => return Ok(FillResult::WouldBlock),
             Err(error) => return Err(error),
         }
         let state = tls.process_new_packets();
@@ -146,21 +156,21 @@ impl Pipe {
         while tls.wants_write() {
             match tls.write_tls(&mut self.stream) {
                 Ok(count) => self.bytes_out += count as u64,
-                Err(error) if is_wait(&error) => break,
+                Err(error) if is_retryable(&error) => break,
                 Err(_) if state.is_err() => break,
                 Err(error) => return Err(error),
             }
         }
-        state.map_err(|error| io::Error::other(format!("TLS: {}", quorate_tls::words(&error))))?;
-        let before = self.to;
+        state.map_err(|error| io::Error::other(format!("TLS: {}", quorate_tls::describe_error(&error))))?;
+        let start = self.write_pos;
         loop {
-            if self.input.len() - self.to < LEAST_SPACE {
+            if self.input.len() - self.write_pos < FREE_SPACE_MIN {
                 self.input.resize(self.input.len() * 2, 0);
             }
-            match tls.reader().read(&mut self.input[self.to..]) {
+            match tls.reader().read(&mut self.input[self.write_pos..]) {
                 Ok(0) => break,
-                Ok(count) => self.to += count,
-                Err(error) if is_wait(&error) => break,
+                Ok(count) => self.write_pos += count,
+                Err(error) if is_retryable(&error) => break,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
                 Err(error) => return Err(error),
             }
@@ -168,28 +178,28 @@ impl Pipe {
         if closed && tls.is_handshaking() {
             return Err(io::Error::other("it closed the connection during the TLS handshake"));
         }
-        match self.to > before {
-            true => Ok(Filled::Some),
-            false if closed => Ok(Filled::Closed),
-            false => Ok(Filled::Nothing),
+        match self.write_pos > start {
+            true => Ok(FillResult::Data),
+            false if closed => Ok(FillResult::Closed),
+            false => Ok(FillResult::WouldBlock),
         }
     }
 
-    /// The input that is not consumed yet, and the buffer for answers.
-    pub fn both(&mut self) -> (&[u8], &mut Vec<u8>) {
-        (&self.input[self.from..self.to], &mut self.out)
+    /// Returns the unconsumed input and the output buffer.
+    pub fn buffers(&mut self) -> (&[u8], &mut Vec<u8>) {
+        (&self.input[self.read_pos..self.write_pos], &mut self.out)
     }
 
     pub fn consume(&mut self, count: usize) {
-        self.from += count;
-        assert!(self.from <= self.to, "a decoder consumed bytes that had not arrived");
+        self.read_pos += count;
+        assert!(self.read_pos <= self.write_pos, "a decoder consumed bytes that had not arrived");
     }
 
     pub fn has_output(&self) -> bool {
-        self.sent < self.out.len() || self.tls.as_ref().is_some_and(|tls| tls.wants_write())
+        self.sent_bytes < self.out.len() || self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
-    /// Sends what it can; `false`: the socket is full, wait until it is writable.
+    /// Sends as much output as possible. Returns false if the socket is full, so that the caller must wait until it is writable.
     pub fn flush(&mut self) -> io::Result<bool> {
         if let Some(tls) = &mut self.tls {
             tls.writer().write_all(&self.out)?;
@@ -204,16 +214,16 @@ impl Pipe {
             }
             return Ok(true);
         }
-        while self.sent < self.out.len() {
-            let (mut skipped, mut rest) = (0, &self.out[self.sent..]);
-            if self.datagrams {
+        while self.sent_bytes < self.out.len() {
+            let (mut prefix_len, mut rest) = (0, &self.out[self.sent_bytes..]);
+            if self.is_datagram {
                 let length = usize::from(u16::from_be_bytes([rest[0], rest[1]]));
-                (skipped, rest) = (LENGTH, &rest[LENGTH..LENGTH + length]);
+                (prefix_len, rest) = (PREFIX_LEN, &rest[PREFIX_LEN..PREFIX_LEN + length]);
             }
             match self.stream.write(rest) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => {
-                    self.sent += skipped + count;
+                    self.sent_bytes += prefix_len + count;
                     self.bytes_out += count as u64;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
@@ -222,11 +232,11 @@ impl Pipe {
             }
         }
         self.out.clear();
-        self.sent = 0;
+        self.sent_bytes = 0;
         Ok(true)
     }
 }
 
-fn is_wait(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }

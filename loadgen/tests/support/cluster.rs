@@ -1,5 +1,5 @@
-//! Three nodes of quorate for load tests. Tests that use them have their own harness, and their program also runs the
-//! nodes.
+//! A three-node quorate cluster for load tests. Such tests need a custom harness, because the test binary also acts as the
+//! server.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,38 +11,38 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// Runs quorate if this program was started as a node. Returns its exit code.
-pub fn as_quorate() -> Option<ExitCode> {
-    let verb = std::env::args().nth(1)?;
-    if !["dev", "serve", "format", "snapshot"].contains(&verb.as_str()) {
+pub fn run_if_node() -> Option<ExitCode> {
+    let subcommand = std::env::args().nth(1)?;
+    if !["dev", "serve", "format", "snapshot"].contains(&subcommand.as_str()) {
         return None;
     }
-    Some(quorate::tools::run(clap::Parser::parse()).unwrap_or_else(|(status, why)| {
-        eprintln!("quorate: {why}");
+    Some(quorate::tools::run(clap::Parser::parse()).unwrap_or_else(|(status, error)| {
+        eprintln!("quorate: {error}");
         status
     }))
 }
 
-/// Three running nodes. They stop when this is dropped.
+/// A running three-node cluster. Dropping it stops the nodes.
 pub struct Cluster {
     dir: tempfile::TempDir,
-    dev: Child,
+    dev_process: Child,
 }
 
-/// The answer of an admin door; empty if there is none.
-fn ask(at: SocketAddr, path: &str) -> String {
-    let mut all = String::new();
-    let asked = TcpStream::connect_timeout(&at, PATIENCE).and_then(|mut stream| {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\n\r\n")?;
-        stream.read_to_string(&mut all)
+/// Sends a GET request to an admin port. Returns the raw response, or an empty string on failure.
+fn http_get(address: SocketAddr, path: &str) -> String {
+    let mut response = String::new();
+    let result = TcpStream::connect_timeout(&address, TIMEOUT).and_then(|mut stream| {
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+        stream.read_to_string(&mut response)
     });
-    if asked.is_ok() { all } else { String::new() }
+    if result.is_ok() { response } else { String::new() }
 }
 
-fn quorate() -> PathBuf {
+fn quorate_program() -> PathBuf {
     std::env::current_exe().expect("a file")
 }
 
@@ -52,20 +52,20 @@ impl Cluster {
         for _ in 0..20 {
             let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("scratch");
             let log = fs::File::create(dir.path().join("dev.log")).expect("a file");
-            let dev = Command::new(quorate())
+            let dev_process = Command::new(quorate_program())
                 .args(["dev", "--nodes", "3", "--port-offset", &offset.to_string(), "--data"])
                 .arg(dir.path().join("data"))
                 .stdout(log.try_clone().expect("a file"))
                 .stderr(log)
                 .spawn()
                 .expect("this program starts");
-            let mut cluster = Cluster { dir, dev };
-            let since = Instant::now();
-            while since.elapsed() < PATIENCE {
-                if cluster.file().exists() {
+            let mut cluster = Cluster { dir, dev_process };
+            let start = Instant::now();
+            while start.elapsed() < TIMEOUT {
+                if cluster.cluster_file().exists() {
                     return cluster;
                 }
-                if cluster.dev.try_wait().expect("ours").is_some() {
+                if cluster.dev_process.try_wait().expect("ours").is_some() {
                     break; // One of the ports was in use.
                 }
                 thread::sleep(Duration::from_millis(20));
@@ -76,75 +76,78 @@ impl Cluster {
         panic!("three nodes do not start");
     }
 
-    fn data(&self) -> PathBuf {
+    fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    pub fn file(&self) -> PathBuf {
-        self.data().join("cluster.json")
+    pub fn cluster_file(&self) -> PathBuf {
+        self.data_dir().join("cluster.json")
     }
 
-    /// Replaces names in flags by the commands that they stand for.
-    pub fn flags(&self, flags: &str) -> Vec<String> {
-        let (program, data) = (quorate().display().to_string(), self.data().display().to_string());
-        let restart = format!("{program} dev restart $LOADGEN_NODE --data {data}");
+    /// Splits `flags` into arguments and replaces placeholders such as RESTART with shell commands.
+    pub fn expand_flags(&self, flags: &str) -> Vec<String> {
+        let (program, data_dir) =
+            (quorate_program().display().to_string(), self.data_dir().display().to_string());
+        let restart = format!("{program} dev restart $LOADGEN_NODE --data {data_dir}");
         let command = |word: &str| match word {
             "RESTART" => restart.clone(),
             "RESTART-ALL" => {
-                format!("for id in 1 2 3; do {program} dev restart $id --data {data} & done; wait")
+                format!("for id in 1 2 3; do {program} dev restart $id --data {data_dir} & done; wait")
             }
             "REJOIN" => {
-                format!("{}/../scripts/rejoin {data} $LOADGEN_NODE {program}", env!("CARGO_MANIFEST_DIR"))
+                format!("{}/../scripts/rejoin {data_dir} $LOADGEN_NODE {program}", env!("CARGO_MANIFEST_DIR"))
             }
             "SNAPSHOT" => format!(
-                "rm -f {data}/saved && {program} snapshot save --cluster {data}/cluster.json {data}/saved"
+                "rm -f {data_dir}/saved && {program} snapshot save --cluster {data_dir}/cluster.json {data_dir}/saved"
             ),
             other => other.into(),
         };
         flags.split_whitespace().map(command).collect()
     }
 
-    fn nodes(&self) -> Vec<SocketAddr> {
-        let text = fs::read_to_string(self.file()).expect("written by rename: never half");
+    fn admin_addresses(&self) -> Vec<SocketAddr> {
+        let text = fs::read_to_string(self.cluster_file()).expect("written by rename: never half");
         let value: Value = serde_json::from_str(&text).expect("JSON");
         let nodes = value["nodes"].as_array().expect("a list").iter();
         nodes.map(|node| node["admin"].as_str().expect("a door").parse().expect("an address")).collect()
     }
 
-    /// Waits until all nodes run and have a leader. They may have lost it since the start.
+    /// Waits until all nodes are running and have a leader.
     pub fn await_ready(&self) -> Result<(), String> {
-        let since = Instant::now();
+        let start = Instant::now();
         loop {
-            let nodes = self.nodes();
-            let waits: Vec<String> = nodes.iter().map(|at| ask(*at, "/readyz")).collect();
-            if waits.iter().all(|said| said.starts_with("HTTP/1.1 200 ")) {
+            let nodes = self.admin_addresses();
+            let responses: Vec<String> = nodes.iter().map(|address| http_get(*address, "/readyz")).collect();
+            if responses.iter().all(|response| response.starts_with("HTTP/1.1 200 ")) {
                 return Ok(());
             }
-            if since.elapsed() > PATIENCE {
-                return Err(format!("the nodes are not ready: {waits:?}"));
+            if start.elapsed() > TIMEOUT {
+                return Err(format!("the nodes are not ready: {responses:?}"));
             }
             thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// How often each node has lost its leader, by its own counter. Also identifies each node's boot, because a restart resets
-    /// the counter.
-    pub fn leaderless(&self) -> Vec<Vec<String>> {
-        let wanted = ["quorate_edge_leaderless_total", "quorate_life "];
-        let of = |page: String| {
+    /// Returns each node's count of lost leaders. The boot count is included because a restart resets that counter.
+    pub fn leaderless_counters(&self) -> Vec<Vec<String>> {
+        let metric_names = ["quorate_edge_leaderless_total", "quorate_life "];
+        let select_lines = |page: String| {
             page.lines()
-                .filter(|line| wanted.iter().any(|name| line.starts_with(name)))
+                .filter(|line| metric_names.iter().any(|name| line.starts_with(name)))
                 .map(str::to_string)
                 .collect()
         };
-        self.nodes().into_iter().map(|at| of(ask(at, "/metrics"))).collect()
+        self.admin_addresses()
+            .into_iter()
+            .map(|address| select_lines(http_get(address, "/metrics")))
+            .collect()
     }
 
-    /// Restarts the nodes that are dead. For those that run, the command only fails.
-    pub fn heal(&self) {
+    /// Restarts all dead nodes. For a running node, the command fails harmlessly.
+    pub fn restart_dead_nodes(&self) {
         for id in ["1", "2", "3"] {
-            let mut restart = Command::new(quorate());
-            restart.args(["dev", "restart", id, "--data"]).arg(self.data());
+            let mut restart = Command::new(quorate_program());
+            restart.args(["dev", "restart", id, "--data"]).arg(self.data_dir());
             let _ = restart.stdout(Stdio::null()).stderr(Stdio::null()).status();
         }
     }
@@ -152,7 +155,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let _ = Command::new("kill").arg(self.dev.id().to_string()).status();
-        let _ = self.dev.wait();
+        let _ = Command::new("kill").arg(self.dev_process.id().to_string()).status();
+        let _ = self.dev_process.wait();
     }
 }

@@ -2,55 +2,55 @@
 
 use quorate_wire::protobuf::{fields, number_in, put_bytes, put_field, put_message, put_number};
 
-use super::{Pair, number, sound};
+use super::{KeyValue, decode_u64, ensure_valid};
 
-const ENABLED: &[u8] = b"authEnabled";
-const REVISION: &[u8] = b"authRevision";
+const ENABLED_KEY: &[u8] = b"authEnabled";
+const REVISION_KEY: &[u8] = b"authRevision";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
     pub enabled: bool,
-    /// Counts the changes of users and roles, from 1.
+    /// The auth revision. It starts at 1 and increases with each change of a user or role.
     pub revision: u64,
 }
 
 impl Auth {
-    /// Reads one entry of the bucket. Unknown names are ignored.
-    pub fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    /// Reads one entry of the bucket. Ignores unknown keys.
+    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         match key {
-            ENABLED => self.enabled = value == [1],
-            REVISION => self.revision = number(value)?,
+            ENABLED_KEY => self.enabled = value == [1],
+            REVISION_KEY => self.revision = decode_u64(value)?,
             _ => {}
         }
         Ok(())
     }
 
-    pub fn encode(&self) -> Vec<Pair> {
-        let mut all = vec![(REVISION.to_vec(), self.revision.to_be_bytes().to_vec())];
+    pub fn encode(&self) -> Vec<KeyValue> {
+        let mut entries = vec![(REVISION_KEY.to_vec(), self.revision.to_be_bytes().to_vec())];
         if self.enabled {
-            all.insert(0, (ENABLED.to_vec(), vec![1]));
+            entries.insert(0, (ENABLED_KEY.to_vec(), vec![1]));
         }
-        all
+        entries
     }
 }
 
-/// `authpb.User`.
+/// A user, stored as etcd's `authpb.User`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User<'a> {
     pub name: &'a [u8],
-    /// Hashed with bcrypt.
+    /// The bcrypt hash of the password.
     pub password: &'a [u8],
-    /// Sorted.
+    /// The names of the user's roles, sorted.
     pub roles: Vec<&'a [u8]>,
-    /// The user authenticates with a certificate only. `None`: not stored, which means no.
+    /// Whether the user can authenticate only with a certificate. `None` means that the option is absent, which counts as false.
     pub no_password: Option<bool>,
 }
 
 impl<'a> User<'a> {
     pub fn decode(_name: &'a [u8], value: &'a [u8]) -> Result<User<'a>, String> {
         let mut user = User::default();
-        let mut all = fields(value);
-        for (field, value) in all.by_ref() {
+        let mut reader = fields(value);
+        for (field, value) in reader.by_ref() {
             match field {
                 1 => user.name = value.bytes(),
                 2 => user.password = value.bytes(),
@@ -59,10 +59,10 @@ impl<'a> User<'a> {
                 _ => {}
             }
         }
-        sound(&all, "User").map(|()| user)
+        ensure_valid(&reader, "User").map(|()| user)
     }
 
-    pub fn encode(&self) -> Pair {
+    pub fn encode(&self) -> KeyValue {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, self.name);
         put_bytes(&mut out, 2, self.password);
@@ -74,16 +74,17 @@ impl<'a> User<'a> {
     }
 }
 
-/// `authpb.Permission`: the rights for the keys from `key` to `range_end`, which are read as in a range request.
+/// A permission on a key range, stored as etcd's `authpb.Permission`. `key` and `range_end` have the same meaning as in a range
+/// request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Permission<'a> {
-    /// 0: read, 1: write, 2: both.
+    /// The access type: 0 for read, 1 for write, 2 for both.
     pub kind: u64,
     pub key: &'a [u8],
     pub range_end: &'a [u8],
 }
 
-/// `authpb.Role`.
+/// A role, stored as etcd's `authpb.Role`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role<'a> {
     pub name: &'a [u8],
@@ -94,18 +95,18 @@ pub struct Role<'a> {
 impl<'a> Role<'a> {
     pub fn decode(_name: &'a [u8], value: &'a [u8]) -> Result<Role<'a>, String> {
         let mut role = Role::default();
-        let mut all = fields(value);
-        for (field, value) in all.by_ref() {
+        let mut reader = fields(value);
+        for (field, value) in reader.by_ref() {
             match field {
                 1 => role.name = value.bytes(),
                 2 => role.permissions.push(Permission::decode(value.bytes())?),
                 _ => {}
             }
         }
-        sound(&all, "Role").map(|()| role)
+        ensure_valid(&reader, "Role").map(|()| role)
     }
 
-    pub fn encode(&self) -> Pair {
+    pub fn encode(&self) -> KeyValue {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, self.name);
         for permission in &self.permissions {
@@ -122,8 +123,8 @@ impl<'a> Role<'a> {
 impl<'a> Permission<'a> {
     fn decode(message: &'a [u8]) -> Result<Permission<'a>, String> {
         let mut permission = Permission::default();
-        let mut all = fields(message);
-        for (field, value) in all.by_ref() {
+        let mut reader = fields(message);
+        for (field, value) in reader.by_ref() {
             match field {
                 1 => permission.kind = value.number(),
                 2 => permission.key = value.bytes(),
@@ -131,6 +132,6 @@ impl<'a> Permission<'a> {
                 _ => {}
             }
         }
-        sound(&all, "Role").map(|()| permission)
+        ensure_valid(&reader, "Role").map(|()| permission)
     }
 }

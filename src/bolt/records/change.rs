@@ -1,45 +1,45 @@
-//! The bucket `key`: all changes of keys that are not compacted.
+//! The bucket `key`, which holds all changes of keys that compaction has not removed.
 
 use quorate_wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
 
-use super::sound;
+use super::ensure_valid;
 
-/// Identifies a change: all changes of a transaction have the same `main`, and count `sub` from 0.
+/// Identifies a change. All changes of a transaction share `main`, and `sub` numbers them from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision {
     pub main: u64,
     pub sub: u64,
 }
 
-/// Bytes of a revision: main u64 | '_' | sub u64, big-endian.
-const REVISION: usize = 17;
+/// The size of an encoded revision: main u64 | '_' | sub u64, big-endian.
+const REVISION_BYTES: usize = 17;
 const TOMBSTONE: u8 = b't';
 
 impl Revision {
     pub fn decode(bytes: &[u8]) -> Result<Revision, String> {
-        let parts = || {
+        let parse = || {
             let (main, rest) = bytes.split_first_chunk::<8>()?;
             let sub = rest.strip_prefix(b"_")?.try_into().ok()?;
             Some(Revision { main: u64::from_be_bytes(*main), sub: u64::from_be_bytes(sub) })
         };
-        let is_number = |number| i64::try_from(number).is_ok();
-        let found = parts().filter(|revision| is_number(revision.main) && is_number(revision.sub));
-        found.ok_or_else(|| "it is not a revision".to_owned())
+        let fits_i64 = |number| i64::try_from(number).is_ok();
+        let parsed = parse().filter(|revision| fits_i64(revision.main) && fits_i64(revision.sub));
+        parsed.ok_or_else(|| "it is not a revision".to_owned())
     }
 
-    pub fn encode(self) -> [u8; REVISION] {
-        let mut bytes = [b'_'; REVISION];
+    pub fn encode(self) -> [u8; REVISION_BYTES] {
+        let mut bytes = [b'_'; REVISION_BYTES];
         bytes[..8].copy_from_slice(&self.main.to_be_bytes());
         bytes[9..].copy_from_slice(&self.sub.to_be_bytes());
         bytes
     }
 }
 
-/// A key was put or deleted. A change without a key only raises the revision; `etcdutl snapshot restore` writes one.
+/// A put or deletion of one key. A change with an empty key, as `etcdutl snapshot restore` writes it, only raises the revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Change<'a> {
     pub revision: Revision,
-    /// The key was deleted: the fields below `key` are empty.
+    /// Whether the change is a tombstone. If so, the fields after `key` are empty.
     pub is_deletion: bool,
     pub key: &'a [u8],
     pub create_revision: u64,
@@ -47,20 +47,20 @@ pub struct Change<'a> {
     pub mod_revision: u64,
     pub version: u64,
     pub value: &'a [u8],
-    /// 0: none.
+    /// The lease id, or 0 if the key has no lease.
     pub lease: u64,
 }
 
 impl<'a> Change<'a> {
     pub fn decode(key: &'a [u8], value: &'a [u8]) -> Result<Change<'a>, String> {
         let (revision, is_deletion) = match key.split_last() {
-            Some((&TOMBSTONE, revision)) if revision.len() == REVISION => (revision, true),
+            Some((&TOMBSTONE, revision)) if revision.len() == REVISION_BYTES => (revision, true),
             _ => (key, false),
         };
         let revision = Revision::decode(revision)?;
         let mut change = Change { revision, is_deletion, ..Change::default() };
-        let mut all = fields(value);
-        for (field, value) in all.by_ref() {
+        let mut reader = fields(value);
+        for (field, value) in reader.by_ref() {
             match field {
                 1 => change.key = value.bytes(),
                 2 => change.create_revision = value.number(),
@@ -71,7 +71,7 @@ impl<'a> Change<'a> {
                 _ => {}
             }
         }
-        sound(&all, "KeyValue").map(|()| change)
+        ensure_valid(&reader, "KeyValue").map(|()| change)
     }
 
     pub fn put_key(&self, out: &mut Vec<u8>) {
@@ -81,7 +81,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Appends `mvccpb.KeyValue`.
+    /// Appends the change, encoded as `mvccpb.KeyValue`.
     pub fn put_value(&self, out: &mut Vec<u8>) {
         put_bytes(out, 1, self.key);
         put_number(out, 2, self.create_revision);
@@ -91,7 +91,7 @@ impl<'a> Change<'a> {
         put_number(out, 6, self.lease);
     }
 
-    /// Bytes that `put_value` appends.
+    /// The number of bytes that `put_value` appends.
     pub fn value_len(&self) -> usize {
         let numbers = [self.create_revision, self.mod_revision, self.version, self.lease];
         bytes_len(self.key) + bytes_len(self.value) + numbers.into_iter().map(number_len).sum::<usize>()
@@ -127,14 +127,17 @@ mod tests {
 
     #[test]
     fn a_malformed_change_is_an_error() {
-        let good = Revision { main: 1, sub: 0 }.encode();
-        assert!(Change::decode(&good, b"").is_ok());
-        assert_eq!(Change::decode(&good, b"\x0a\x05k"), Err("its value is not a valid KeyValue".to_owned()));
+        let valid_key = Revision { main: 1, sub: 0 }.encode();
+        assert!(Change::decode(&valid_key, b"").is_ok());
+        assert_eq!(
+            Change::decode(&valid_key, b"\x0a\x05k"),
+            Err("its value is not a valid KeyValue".to_owned())
+        );
         let negative = Revision { main: 1 << 63, sub: 0 }.encode();
-        let marked = [&good[..], b"x"].concat();
-        let twice = [&good[..], b"tt"].concat();
-        let split = [&good[..8], b"-", &good[9..]].concat();
-        for key in [&good[..16], &negative, &marked, &twice, &split, b"", b"t"] {
+        let bad_marker = [&valid_key[..], b"x"].concat();
+        let double_marker = [&valid_key[..], b"tt"].concat();
+        let bad_separator = [&valid_key[..8], b"-", &valid_key[9..]].concat();
+        for key in [&valid_key[..16], &negative, &bad_marker, &double_marker, &bad_separator, b"", b"t"] {
             assert_eq!(Change::decode(key, b""), Err("it is not a revision".to_owned()), "{key:?}");
         }
     }

@@ -3,23 +3,23 @@
 use quorate_wire::protobuf::{fields, put_number};
 use serde::{Deserialize, Serialize};
 
-use super::{Pair, Revision, number, sound, text};
+use super::{KeyValue, Revision, decode_string, decode_u64, ensure_valid};
 
-/// `leasepb.Lease`.
+/// A lease, stored as etcd's `leasepb.Lease`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     pub id: u64,
-    /// Seconds.
+    /// The granted TTL, in seconds.
     pub ttl: u64,
-    /// Seconds that were left at the last checkpoint; 0: there was none.
+    /// The remaining seconds at etcd's last lease checkpoint, or 0 if there was no checkpoint.
     pub remaining_ttl: u64,
 }
 
 impl Lease {
     pub fn decode(_id: &[u8], value: &[u8]) -> Result<Lease, String> {
         let mut lease = Lease::default();
-        let mut all = fields(value);
-        for (field, value) in all.by_ref() {
+        let mut reader = fields(value);
+        for (field, value) in reader.by_ref() {
             match field {
                 1 => lease.id = value.number(),
                 2 => lease.ttl = value.number(),
@@ -27,10 +27,10 @@ impl Lease {
                 _ => {}
             }
         }
-        sound(&all, "Lease").map(|()| lease)
+        ensure_valid(&reader, "Lease").map(|()| lease)
     }
 
-    pub fn encode(&self) -> Pair {
+    pub fn encode(&self) -> KeyValue {
         let mut out = Vec::new();
         put_number(&mut out, 1, self.id);
         put_number(&mut out, 2, self.ttl);
@@ -46,46 +46,46 @@ const SCHEDULED_COMPACT: &[u8] = b"scheduledCompactRev";
 const STORAGE_VERSION: &[u8] = b"storageVersion";
 const TERM: &[u8] = b"term";
 
-/// The bucket `meta`. `None` and 0: the entry is missing.
+/// The contents of the bucket `meta`. A missing entry is `None` or 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// raft's voters and learners, as JSON.
+    /// Raft's voters and learners, as JSON.
     pub conf_state: Option<Vec<u8>>,
-    /// The index of the last entry of the log that was applied, and its term.
+    /// The index and term of the last applied log entry.
     pub consistent_index: u64,
     pub term: u64,
-    /// The last finished compaction, and the last one that was requested. The state is that after the later one.
+    /// The revisions of the last finished and the last scheduled compaction. The higher revision is the effective one.
     pub finished_compact: Option<u64>,
     pub scheduled_compact: Option<u64>,
-    /// "3.6.0". Empty: 3.5 or older.
+    /// A version such as "3.6.0". Empty for etcd 3.5 and older.
     pub storage_version: String,
 }
 
 impl Meta {
-    /// Reads one entry of the bucket. Unknown names are ignored.
-    pub fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    /// Reads one entry of the bucket. Ignores unknown keys.
+    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         match key {
             CONF_STATE => self.conf_state = Some(value.to_vec()),
-            CONSISTENT_INDEX => self.consistent_index = number(value)?,
-            TERM => self.term = number(value)?,
+            CONSISTENT_INDEX => self.consistent_index = decode_u64(value)?,
+            TERM => self.term = decode_u64(value)?,
             FINISHED_COMPACT => self.finished_compact = Some(Revision::decode(value)?.main),
             SCHEDULED_COMPACT => self.scheduled_compact = Some(Revision::decode(value)?.main),
-            STORAGE_VERSION => self.storage_version = text(value)?,
+            STORAGE_VERSION => self.storage_version = decode_string(value)?,
             _ => {}
         }
         Ok(())
     }
 
-    /// Revisions below this one cannot be read. `None`: nothing was ever compacted, which clients see as -1.
-    pub fn compacted(&self) -> Option<u64> {
+    /// The lowest readable revision, or `None` if the store was never compacted. Clients see `None` as -1.
+    pub fn compact_revision(&self) -> Option<u64> {
         self.finished_compact.max(self.scheduled_compact)
     }
 
-    pub fn encode(&self) -> Vec<Pair> {
+    pub fn encode(&self) -> Vec<KeyValue> {
         let revision = |main: u64| Revision { main, sub: 0 }.encode().to_vec();
         let index = |number: u64| (number != 0).then(|| number.to_be_bytes().to_vec());
         let version = (!self.storage_version.is_empty()).then(|| self.storage_version.as_bytes().to_vec());
-        let all = [
+        let entries = [
             (CONF_STATE, self.conf_state.clone()),
             (CONSISTENT_INDEX, index(self.consistent_index)),
             (FINISHED_COMPACT, self.finished_compact.map(revision)),
@@ -93,33 +93,33 @@ impl Meta {
             (STORAGE_VERSION, version),
             (TERM, index(self.term)),
         ];
-        all.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
+        entries.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
     }
 }
 
-/// `etcdserverpb.AlarmMember`.
+/// An active alarm, stored as etcd's `etcdserverpb.AlarmMember`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Alarm {
     pub member: u64,
-    /// 1: no space, 2: corrupt.
+    /// The alarm type: 1 for NOSPACE, 2 for CORRUPT.
     pub kind: u64,
 }
 
 impl Alarm {
-    pub fn decode(key: &[u8], _nothing: &[u8]) -> Result<Alarm, String> {
+    pub fn decode(key: &[u8], _value: &[u8]) -> Result<Alarm, String> {
         let mut alarm = Alarm::default();
-        let mut all = fields(key);
-        for (field, value) in all.by_ref() {
+        let mut reader = fields(key);
+        for (field, value) in reader.by_ref() {
             match field {
                 1 => alarm.member = value.number(),
                 2 => alarm.kind = value.number(),
                 _ => {}
             }
         }
-        if all.is_sound() { Ok(alarm) } else { Err("it is not an AlarmMember".to_owned()) }
+        if reader.is_valid() { Ok(alarm) } else { Err("it is not an AlarmMember".to_owned()) }
     }
 
-    pub fn encode(&self) -> Pair {
+    pub fn encode(&self) -> KeyValue {
         let mut out = Vec::new();
         put_number(&mut out, 1, self.member);
         put_number(&mut out, 2, self.kind);
@@ -130,30 +130,30 @@ impl Alarm {
 const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 const DOWNGRADE: &[u8] = b"downgrade";
 
-/// The bucket `cluster`.
+/// The contents of the bucket `cluster`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
-    /// "3.7.0". Empty: the entry is missing.
+    /// The cluster version, such as "3.7.0". Empty if the entry is missing.
     pub version: String,
-    /// JSON.
+    /// The downgrade status, as JSON.
     pub downgrade: Option<Vec<u8>>,
 }
 
 impl Cluster {
-    /// Reads one entry of the bucket. Unknown names are ignored.
-    pub fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+    /// Reads one entry of the bucket. Ignores unknown keys.
+    pub fn read_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         match key {
-            CLUSTER_VERSION => self.version = text(value)?,
+            CLUSTER_VERSION => self.version = decode_string(value)?,
             DOWNGRADE => self.downgrade = Some(value.to_vec()),
             _ => {}
         }
         Ok(())
     }
 
-    pub fn encode(&self) -> Vec<Pair> {
+    pub fn encode(&self) -> Vec<KeyValue> {
         let version = (!self.version.is_empty()).then(|| self.version.as_bytes().to_vec());
-        let all = [(CLUSTER_VERSION, version), (DOWNGRADE, self.downgrade.clone())];
-        all.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
+        let entries = [(CLUSTER_VERSION, version), (DOWNGRADE, self.downgrade.clone())];
+        entries.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
     }
 }
 
@@ -174,21 +174,21 @@ pub struct Member {
 
 impl Member {
     pub fn decode(_id: &[u8], value: &[u8]) -> Result<Member, String> {
-        serde_json::from_slice(value).map_err(|why| format!("its value is not a member: {why}"))
+        serde_json::from_slice(value).map_err(|error| format!("its value is not a member: {error}"))
     }
 
-    pub fn encode(&self) -> Pair {
+    pub fn encode(&self) -> KeyValue {
         let value = serde_json::to_vec(self).expect("strings and numbers are JSON");
         (format!("{:x}", self.id).into_bytes(), value)
     }
 }
 
-/// An entry of the bucket `members_removed`: the id of a member that must not come back.
-pub fn removed(key: &[u8], _removed: &[u8]) -> Result<u64, String> {
+/// Decodes an entry of the bucket `members_removed`, which holds the ids of members that must not rejoin.
+pub fn decode_removed(key: &[u8], _value: &[u8]) -> Result<u64, String> {
     let id = std::str::from_utf8(key).ok().and_then(|key| u64::from_str_radix(key, 16).ok());
     id.ok_or_else(|| "it is not a member id".to_owned())
 }
 
-pub fn put_removed(id: u64) -> Pair {
+pub fn encode_removed(id: u64) -> KeyValue {
     (format!("{id:x}").into_bytes(), b"removed".to_vec())
 }

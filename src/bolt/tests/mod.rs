@@ -1,34 +1,34 @@
-//! Files of real servers, files of the writer, and damaged ones.
+//! Tests with files captured from real servers, files from the writer, and corrupt files.
 
-mod damage;
+mod corruption;
 mod reading;
 mod writing;
 
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use quorate_base::sum;
+use quorate_base::checksum;
 
-use super::format::SUM;
-use super::records::{Change, KEY, META, Meta, Pair, Revision};
+use super::format::CHECKSUM_BYTES;
+use super::records::{Change, KEY, KeyValue, META, Meta, Revision};
 use super::*;
 
-const FRESH: &[u8] = include_bytes!("../captured/fresh.db.gz");
-const ONCE: &[u8] = include_bytes!("../captured/once.db.gz");
-const TWICE: &[u8] = include_bytes!("../captured/twice.db.gz");
-const NOTHING: &[u8] = include_bytes!("../captured/nothing.db.gz");
-const NESTED: &[u8] = include_bytes!("../captured/nested.db.gz");
+const UNCOMPACTED_DB: &[u8] = include_bytes!("../captured/fresh.db.gz");
+const COMPACTED_ONCE_DB: &[u8] = include_bytes!("../captured/once.db.gz");
+const COMPACTED_TWICE_DB: &[u8] = include_bytes!("../captured/twice.db.gz");
+const NO_KEYS_DB: &[u8] = include_bytes!("../captured/nothing.db.gz");
+const NESTED_DB: &[u8] = include_bytes!("../captured/nested.db.gz");
 
-fn captured(file: &[u8]) -> Vec<u8> {
+fn load_fixture(file: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     flate2::read::GzDecoder::new(file).read_to_end(&mut bytes).unwrap();
     bytes
 }
 
-type Buckets = Vec<(String, Vec<Pair>)>;
+type Buckets = Vec<(String, Vec<KeyValue>)>;
 
-/// The contents of all buckets, without those of nested buckets.
-fn contents(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
+/// Reads the entries of all top-level buckets. Does not descend into nested buckets.
+fn read_buckets(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
     let mut names = Vec::new();
     let mut root = database.root()?;
     while let Some(entry) = root.next()? {
@@ -47,37 +47,36 @@ fn contents(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
     Ok(buckets)
 }
 
-/// Writes a file, and removes the finished pages from the writer after each key.
-fn write(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
-    let mut plan = Plan::default();
+/// Writes a database file, and drains the writer's output after each key.
+fn write_database(buckets: &[(String, Vec<KeyValue>)]) -> Vec<u8> {
+    let mut plan = LayoutPlanner::default();
     for (name, pairs) in buckets {
-        plan.bucket(name);
+        plan.begin_bucket(name);
         pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
     }
     let layout = plan.finish();
     let (mut writer, mut file) = (Writer::new(layout), Vec::new());
     for (name, pairs) in buckets {
-        writer.bucket(name);
+        writer.begin_bucket(name);
         for (key, value) in pairs {
             writer.put(key, value);
-            file.append(writer.out());
+            file.append(writer.output());
         }
     }
     file.extend(writer.finish().unwrap());
     assert_eq!(file.len() as u64, layout.length(), "its length is known in advance");
-    assert_eq!(file.len() % 512, SUM);
+    assert_eq!(file.len() % 512, CHECKSUM_BYTES);
     file
 }
 
-/// The change that made the newest version of each key, for `HashKv`: a first walk over the changes collects them. Takes
-/// some 50 bytes for each key that exists.
+/// The revision of the newest version of each live key, which a first pass collects for `HashKv`. Uses about 50 bytes per key.
 #[derive(Debug, Default)]
-struct Newest(BTreeMap<u128, Revision>);
+struct LatestRevisions(BTreeMap<u128, Revision>);
 
-impl Newest {
-    /// Takes the changes in order, up to the revision that is hashed.
+impl LatestRevisions {
+    /// Records a change. Changes must be added in order, up to the hashed revision.
     fn add(&mut self, change: &Change<'_>) {
-        let key = sum::hash128(change.key);
+        let key = checksum::hash128(change.key);
         if change.is_deletion {
             self.0.remove(&key);
         } else {
@@ -86,33 +85,33 @@ impl Newest {
     }
 
     fn contains(&self, change: &Change<'_>) -> bool {
-        self.0.get(&sum::hash128(change.key)) == Some(&change.revision)
+        self.0.get(&checksum::hash128(change.key)) == Some(&change.revision)
     }
 }
 
-/// The result of `etcdutl hashkv` for a file: the hash, its revision, and the compacted one. `revision`: `None` for the
-/// newest.
+/// Computes the result of `etcdutl hashkv`: the hash, the hashed revision and the compacted revision. Hashes the newest revision
+/// if `revision` is `None`.
 fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32, u64, Option<u64>), Error> {
     let mut meta = Meta::default();
     if let Some(mut entries) = database.bucket(META)? {
-        while entries.record(|key, value| meta.take(key, value))?.is_some() {}
+        while entries.next_record(|key, value| meta.read_entry(key, value))?.is_some() {}
     }
-    let compacted = meta.compacted();
-    let (mut newest, mut last) = (Newest::default(), compacted.unwrap_or(0).max(1));
+    let compact_revision = meta.compact_revision();
+    let (mut latest, mut last_revision) = (LatestRevisions::default(), compact_revision.unwrap_or(0).max(1));
     if let Some(mut changes) = database.bucket(KEY)? {
-        while let Some(change) = changes.record(Change::decode)? {
-            last = last.max(change.revision.main);
+        while let Some(change) = changes.next_record(Change::decode)? {
+            last_revision = last_revision.max(change.revision.main);
             if revision.is_none_or(|revision| change.revision.main <= revision) {
-                newest.add(&change);
+                latest.add(&change);
             }
         }
     }
-    let revision = revision.unwrap_or(last);
-    let mut hash = HashKv::new(compacted, revision);
+    let revision = revision.unwrap_or(last_revision);
+    let mut hash = HashKv::new(compact_revision, revision);
     if let Some(mut changes) = database.bucket(KEY)? {
-        while let Some(change) = changes.record(Change::decode)? {
-            hash.add(&change, || newest.contains(&change));
+        while let Some(change) = changes.next_record(Change::decode)? {
+            hash.add(&change, || latest.contains(&change));
         }
     }
-    Ok((hash.finish(), revision, compacted))
+    Ok((hash.finish(), revision, compact_revision))
 }

@@ -1,119 +1,129 @@
 use quorate_base::Rng;
 
 use super::records::*;
-use super::tree::PAGE;
+use super::tree::PAGE_BYTES;
 use super::*;
 
-fn bucket(name: &str, pairs: impl Iterator<Item = Pair>) -> (String, Vec<Pair>) {
+fn bucket(name: &str, pairs: impl Iterator<Item = KeyValue>) -> (String, Vec<KeyValue>) {
     (name.to_owned(), pairs.collect())
 }
 
-/// Writes buckets, and checks that the reader returns them and finds no damage.
-fn check(buckets: Buckets) {
-    let file = write(&buckets);
+/// Writes buckets, and checks that the reader returns them and finds no corruption.
+fn assert_round_trip(buckets: Buckets) {
+    let file = write_database(&buckets);
     let mut database = Database::open(&file[..]).unwrap();
-    assert!(database.check_sum().unwrap());
-    let keys: usize = buckets.iter().map(|(_, pairs)| pairs.len()).sum();
-    assert_eq!(database.check().unwrap(), keys as u64);
-    assert!(contents(&mut database).unwrap() == buckets);
+    assert!(database.verify_checksum().unwrap());
+    let key_count: usize = buckets.iter().map(|(_, pairs)| pairs.len()).sum();
+    assert_eq!(database.validate().unwrap(), key_count as u64);
+    assert!(read_buckets(&mut database).unwrap() == buckets);
 }
 
 #[test]
 fn the_data_of_a_real_server_can_be_rewritten() {
-    for file in [FRESH, ONCE, TWICE, NOTHING] {
-        let file = captured(file);
+    for file in [UNCOMPACTED_DB, COMPACTED_ONCE_DB, COMPACTED_TWICE_DB, NO_KEYS_DB] {
+        let file = load_fixture(file);
         let mut database = Database::open(&file[..]).unwrap();
-        check(contents(&mut database).unwrap());
+        assert_round_trip(read_buckets(&mut database).unwrap());
     }
 }
 
 #[test]
 fn all_buckets_may_be_empty() {
-    check(ALL.iter().map(|name| bucket(name, std::iter::empty())).collect());
+    assert_round_trip(ALL_BUCKETS.iter().map(|name| bucket(name, std::iter::empty())).collect());
 }
 
-/// Numbers of keys around those at which a page or a level is added.
+/// Tests key counts near the points at which the tree gains a page or a level.
 #[test]
 fn trees_grow_level_by_level() {
     let pairs = |count: u32| (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![0; 500]));
     for count in (1..30).chain(1_400..1_480) {
-        check(vec![bucket("a", pairs(count)), bucket("b", pairs(3))]);
+        assert_round_trip(vec![bucket("a", pairs(count)), bucket("b", pairs(3))]);
     }
     // Three levels of branches.
-    check(vec![bucket("a", pairs(200_000))]);
+    assert_round_trip(vec![bucket("a", pairs(200_000))]);
 }
 
 #[test]
 fn values_of_any_length_fit() {
-    let lengths = [0, 1, PAGE - 49, PAGE - 48, PAGE - 47, PAGE, 3 * PAGE - 48, 3 * PAGE - 47, 1_500_000];
+    let lengths = [
+        0,
+        1,
+        PAGE_BYTES - 49,
+        PAGE_BYTES - 48,
+        PAGE_BYTES - 47,
+        PAGE_BYTES,
+        3 * PAGE_BYTES - 48,
+        3 * PAGE_BYTES - 47,
+        1_500_000,
+    ];
     for length in lengths {
         let pairs = (0..5u8).map(|n| (vec![n + 1; 16], vec![n; length]));
-        check(vec![bucket("a", pairs)]);
+        assert_round_trip(vec![bucket("a", pairs)]);
     }
     let mut rng = Rng::new(7);
     let keys: std::collections::BTreeSet<Vec<u8>> =
         (0..3_000).map(|_| vec![rng.below(256) as u8; rng.between(1, 3_000) as usize]).collect();
     let pairs = keys.into_iter().map(|key| (key, vec![1; rng.below(6_000) as usize]));
-    check(vec![bucket("long keys", pairs)]);
+    assert_round_trip(vec![bucket("long keys", pairs)]);
 }
 
-/// bbolt fails when it removes a key from a branch that has one child. No branch may need a second page either.
+/// bbolt fails when it removes a key from a branch that has one child. A branch must not need overflow pages either.
 #[test]
 fn branches_have_two_children_or_more() {
     for count in (1..40u32).chain(1_100..1_130) {
         let pairs = (0..count).map(|n| ([&n.to_be_bytes()[..], &[0; 1000]].concat(), vec![0; 2500]));
-        let file = write(&[bucket("a", pairs)]);
-        for page in file.chunks_exact(PAGE) {
+        let file = write_database(&[bucket("a", pairs)]);
+        for page in file.chunks_exact(PAGE_BYTES) {
             let header = format::Header::decode(page).unwrap();
-            let is_sound = header.count >= 2 && header.overflow == 0;
-            assert!(header.kind != format::BRANCH_PAGE || is_sound, "{count} keys: {header:?}");
+            let is_valid = header.count >= 2 && header.overflow == 0;
+            assert!(header.kind != format::BRANCH_PAGE || is_valid, "{count} keys: {header:?}");
         }
     }
 }
 
 #[test]
-fn a_state_that_changes_is_not_written() {
-    let mut plan = Plan::default();
-    plan.bucket("a");
+fn writing_fails_if_the_data_differs_from_the_plan() {
+    let mut plan = LayoutPlanner::default();
+    plan.begin_bucket("a");
     plan.put(b"k", 9_000);
     let mut writer = Writer::new(plan.finish());
-    writer.bucket("a");
+    writer.begin_bucket("a");
     writer.put(b"k", &[0; 90]);
     assert!(writer.finish().is_err());
 }
 
-/// A state of `keys` keys, made of records as an export would make it: every fifth key was put twice, every seventh is
-/// deleted, and two revisions hold many changes.
-fn state(keys: u64) -> Buckets {
+/// Builds the buckets that an export of `key_count` keys would write. Every fifth key is put twice, every seventh is deleted, and
+/// two revisions hold many changes.
+fn sample_state(key_count: u64) -> Buckets {
     let mut changes = Vec::new();
     let mut put = |revision: Revision, change: Change<'_>| {
-        let (mut pair, change) = (Pair::default(), Change { revision, ..change });
+        let (mut pair, change) = (KeyValue::default(), Change { revision, ..change });
         change.put_key(&mut pair.0);
         change.put_value(&mut pair.1);
         assert_eq!(pair.1.len(), change.value_len());
         changes.push(pair);
     };
-    for n in 0..keys {
-        let main = if n < keys / 2 { n + 2 } else { keys / 2 + 2 };
-        let revision = Revision { main, sub: n.saturating_sub(keys / 2) };
+    for n in 0..key_count {
+        let main = if n < key_count / 2 { n + 2 } else { key_count / 2 + 2 };
+        let revision = Revision { main, sub: n.saturating_sub(key_count / 2) };
         let (name, value) = (format!("/state/{n:08}"), vec![b'a' + (n % 26) as u8; (n % 200) as usize]);
         let lease = if n % 3 == 0 { 77 } else { 0 };
         let (create_revision, mod_revision) = (main, main);
         let change = Change { key: name.as_bytes(), value: &value, version: 1, lease, ..Change::default() };
         put(revision, Change { create_revision, mod_revision, ..change });
     }
-    let main = keys / 2 + 3;
-    for (sub, n) in (0..keys).filter(|n| n % 5 == 0 || n % 7 == 0).enumerate() {
+    let main = key_count / 2 + 3;
+    for (sub, n) in (0..key_count).filter(|n| n % 5 == 0 || n % 7 == 0).enumerate() {
         let (revision, name) = (Revision { main, sub: sub as u64 }, format!("/state/{n:08}"));
         let change = Change { key: name.as_bytes(), ..Change::default() };
-        let create_revision = (n + 2).min(keys / 2 + 2);
-        let again = Change { create_revision, mod_revision: main, version: 2, value: b"again", ..change };
-        put(revision, if n % 7 == 0 { Change { is_deletion: true, ..change } } else { again });
+        let create_revision = (n + 2).min(key_count / 2 + 2);
+        let update = Change { create_revision, mod_revision: main, version: 2, value: b"again", ..change };
+        put(revision, if n % 7 == 0 { Change { is_deletion: true, ..change } } else { update });
     }
     let value = vec![b'l'; 1_400_000];
     let (main, key) = (main + 1, b"/long");
-    let long = Change { key, value: &value, version: 1, ..Change::default() };
-    put(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..long });
+    let large_put = Change { key, value: &value, version: 1, ..Change::default() };
+    put(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..large_put });
 
     let meta = Meta { consistent_index: 9, term: 2, storage_version: "3.6.0".to_owned(), ..Meta::default() };
     let lease = |id| Lease { id, ttl: 86_400, remaining_ttl: 0 }.encode();
@@ -122,7 +132,7 @@ fn state(keys: u64) -> Buckets {
     let role = |name, permissions| Role { name, permissions }.encode();
     let peer_urls = vec!["http://127.0.0.1:2380".to_owned()];
     let member = Member { id: 0x8e9e05c52164694d, peer_urls, name: "a".to_owned(), ..Member::default() };
-    let all = [
+    let buckets = [
         (KEY, changes),
         (META, meta.encode()),
         (LEASE, vec![lease(77), lease(1 << 62)]),
@@ -132,18 +142,18 @@ fn state(keys: u64) -> Buckets {
         (ALARM, vec![]),
         (CLUSTER, Cluster { version: "3.6.0".to_owned(), downgrade: None }.encode()),
         (MEMBERS, vec![member.encode()]),
-        (MEMBERS_REMOVED, vec![put_removed(255)]),
+        (MEMBERS_REMOVED, vec![encode_removed(255)]),
     ];
-    all.map(|(name, pairs)| (name.to_owned(), pairs)).into()
+    buckets.map(|(name, pairs)| (name.to_owned(), pairs)).into()
 }
 
-/// Buckets may be written in any order; the file has them sorted.
+/// Buckets may be written in any order. The file lists them sorted by name.
 #[test]
 fn a_state_is_exported() {
-    let mut buckets = state(10_000);
-    let file = write(&buckets);
+    let mut buckets = sample_state(10_000);
+    let file = write_database(&buckets);
     buckets.sort();
     let mut database = Database::open(&file[..]).unwrap();
-    assert!(contents(&mut database).unwrap() == buckets);
+    assert!(read_buckets(&mut database).unwrap() == buckets);
     assert_eq!(hash_kv(&mut database, None).unwrap().1, 5_004);
 }

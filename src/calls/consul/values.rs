@@ -1,4 +1,4 @@
-//! Fills the templates of `forms` with random values.
+//! Fills the request templates with random values.
 //!
 //! In a text, `|` separates alternatives, `<kind>` is a placeholder, `@name` refers to a body, `#` is a JSON number, and `%` is
 //! nested JSON. In a body, a field that ends with `?` is optional, the field `*` makes a map, and an array with one element makes
@@ -10,57 +10,56 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use serde_json::{Map, Value};
 
-use crate::Words;
+use crate::Dictionary;
 
 static BODIES: LazyLock<Value> =
-    LazyLock::new(|| serde_json::from_str(super::forms::BODIES).expect("valid JSON"));
+    LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
 
 /// The id of the built-in management policy.
 const BUILT_IN_ID: &str = "00000000-0000-0000-0000-000000000001";
 
-pub fn value(template: &str, rng: &mut Rng, words: &Words) -> Value {
-    match alternative(template, rng) {
-        "#" => words.number(rng).into(),
+pub fn random_value(template: &str, rng: &mut Rng, dict: &Dictionary) -> Value {
+    match pick_alternative(template, rng) {
+        "#" => dict.number(rng).into(),
         "%" => {
-            let list = words.list(rng, 2, |rng, words| value("#|<word>", rng, words)).into();
-            (0..words.depth).fold(list, |inner, _| Map::from_iter([("a".to_owned(), inner)]).into())
+            let list = dict.list(rng, 2, |rng, dict| random_value("#|<word>", rng, dict)).into();
+            (0..dict.depth).fold(list, |inner, _| Map::from_iter([("a".to_owned(), inner)]).into())
         }
-        name if name.starts_with('@') => fill(BODIES.get(&name[1..]).expect("a known body"), rng, words),
-        template => text(template, rng, words).into(),
+        name if name.starts_with('@') => fill(BODIES.get(&name[1..]).expect("a known body"), rng, dict),
+        template => random_text(template, rng, dict).into(),
     }
 }
 
-pub fn text(template: &str, rng: &mut Rng, words: &Words) -> String {
+pub fn random_text(template: &str, rng: &mut Rng, dict: &Dictionary) -> String {
     let mut out = String::new();
-    for (nth, part) in alternative(template, rng).split(['<', '>']).enumerate() {
-        match nth % 2 {
+    for (index, part) in pick_alternative(template, rng).split(['<', '>']).enumerate() {
+        match index % 2 {
             0 => out += part,
-            _ => out += &placeholder(part, rng, words),
+            _ => out += &fill_placeholder(part, rng, dict),
         }
     }
     out
 }
 
-fn alternative<'a>(template: &'a str, rng: &mut Rng) -> &'a str {
+fn pick_alternative<'a>(template: &'a str, rng: &mut Rng) -> &'a str {
     rng.pick::<&str>(&template.split('|').collect::<Vec<_>>())
 }
 
-fn fill(template: &Value, rng: &mut Rng, words: &Words) -> Value {
+fn fill(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Value {
     match template {
-        Value::String(template) => value(template, rng, words),
-        Value::Array(one) if one.len() == 1 => {
-            words.list(rng, 3, |rng, words| fill(&one[0], rng, words)).into()
+        Value::String(template) => random_value(template, rng, dict),
+        Value::Array(elements) if elements.len() == 1 => {
+            dict.list(rng, 3, |rng, dict| fill(&elements[0], rng, dict)).into()
         }
         Value::Object(fields) => {
             let mut out = Map::new();
             for (name, field) in fields {
                 if name == "*" {
-                    out.extend(
-                        words
-                            .list(rng, 2, |rng, words| (text("<name>", rng, words), fill(field, rng, words))),
-                    );
-                } else if !name.ends_with('?') || rng.chance(words.list_group.map_or(0.4, |_| 0.6)) {
-                    out.insert(name.trim_end_matches('?').into(), fill(field, rng, words));
+                    out.extend(dict.list(rng, 2, |rng, dict| {
+                        (random_text("<name>", rng, dict), fill(field, rng, dict))
+                    }));
+                } else if !name.ends_with('?') || rng.chance(dict.list_group.map_or(0.4, |_| 0.6)) {
+                    out.insert(name.trim_end_matches('?').into(), fill(field, rng, dict));
                 }
             }
             out.into()
@@ -69,27 +68,28 @@ fn fill(template: &Value, rng: &mut Rng, words: &Words) -> Value {
     }
 }
 
-fn placeholder(kind: &str, rng: &mut Rng, words: &Words) -> String {
-    let several = |template, separator, rng: &mut Rng| {
-        let mut all = words.list(rng, 1, |rng, words| text(template, rng, words));
-        if all.is_empty() || rng.chance(0.3) {
-            all.push(text(template, rng, words));
+fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
+    let join_several = |template, separator, rng: &mut Rng| {
+        let mut parts = dict.list(rng, 1, |rng, dict| random_text(template, rng, dict));
+        if parts.is_empty() || rng.chance(0.3) {
+            parts.push(random_text(template, rng, dict));
         }
-        all.join(separator)
+        parts.join(separator)
     };
     let template = match kind {
-        "word" => return word(false, rng, words).unwrap_or_default(),
-        "id" => return word(true, rng, words).unwrap_or(BUILT_IN_ID.into()),
+        "word" => return pick_word(false, rng, dict).unwrap_or_default(),
+        "id" => return pick_word(true, rng, dict).unwrap_or(BUILT_IN_ID.into()),
         "name" => {
-            return text("<word>", rng, words).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+            return random_text("<word>", rng, dict)
+                .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
         }
-        "number" => return words.number(rng).to_string(),
-        "base64" => return BASE64_STANDARD.encode(words.text(rng)),
-        "filter" => return several("<test>", alternative(" or | and ", rng), rng),
-        "pattern" => return several("<atom><repeat>", *rng.pick(&["", "|"]), rng),
-        "rules" => return several("<rule>", "\n", rng),
+        "number" => return dict.number(rng).to_string(),
+        "base64" => return BASE64_STANDARD.encode(dict.text(rng)),
+        "filter" => return join_several("<test>", pick_alternative(" or | and ", rng), rng),
+        "pattern" => return join_several("<atom><repeat>", *rng.pick(&["", "|"]), rng),
+        "rules" => return join_several("<rule>", "\n", rng),
         "template" => {
-            return several("<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}", "", rng);
+            return join_several("<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}", "", rng);
         }
         "span" => "10s|30s|1h",
         "status" => "passing|passing|warning|critical",
@@ -108,13 +108,13 @@ fn placeholder(kind: &str, rng: &mut Rng, words: &Words) -> String {
         "repeat" => "|*|+|?|{<number>}|{1,<number>}",
         _ => panic!("a template has the unknown placeholder <{kind}>"),
     };
-    text(template, rng, words)
+    random_text(template, rng, dict)
 }
 
-/// Picks one of the words that are UUIDs, or one of the others.
-fn word(is_id: bool, rng: &mut Rng, words: &Words) -> Option<String> {
-    let mut fitting =
-        words.texts.iter().filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
-    let nth = rng.below(fitting.clone().count().max(1) as u64);
-    fitting.nth(nth as usize).map(|text| String::from_utf8_lossy(text).into_owned())
+/// Picks a text from the dictionary: a UUID if `is_id` is set, and any other text otherwise.
+fn pick_word(is_id: bool, rng: &mut Rng, dict: &Dictionary) -> Option<String> {
+    let mut candidates =
+        dict.texts.iter().filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
+    let index = rng.below(candidates.clone().count().max(1) as u64);
+    candidates.nth(index as usize).map(|text| String::from_utf8_lossy(text).into_owned())
 }

@@ -10,17 +10,17 @@ use quorate_realms::kv::ops::{Alarm, alarm};
 pub struct Alarms(Mutex<(Vec<Alarm>, (u64, u64))>);
 
 impl Alarms {
-    pub fn see(&self, kv: &Kv) {
-        if let Ok(mut known) = self.0.try_lock()
-            && known.0 != *kv.alarms()
+    pub fn observe(&self, kv: &Kv) {
+        if let Ok(mut cached) = self.0.try_lock()
+            && cached.0 != *kv.alarms()
         {
-            *known = (kv.alarms().clone(), kv.filling());
+            *cached = (kv.alarms().clone(), kv.quota_usage());
         }
     }
 
-    pub fn troubles(&self) -> Vec<(String, String)> {
+    pub fn problems(&self) -> Vec<(String, String)> {
         let (alarms, (bytes, quota)) = &*self.0.lock().expect("the lock is not poisoned");
-        let words = |Alarm { kind, member }: &Alarm| {
+        let describe = |Alarm { kind, member }: &Alarm| {
             match *kind {
             alarm::NO_SPACE => (
                 format!(
@@ -40,6 +40,6 @@ impl Alarms {
             ),
         }
         };
-        alarms.iter().map(words).collect()
+        alarms.iter().map(describe).collect()
     }
 }

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use quorate_realms::catalog::tables::Place;
-use quorate_realms::catalog::uuid;
+use quorate_realms::catalog::format_uuid;
+use quorate_realms::catalog::tables::TableId;
 use quorate_realms::kv;
-use quorate_realms::kv::ops::Bounds;
-use quorate_realms::tree::Kind;
+use quorate_realms::kv::ops::RangeParams;
+use quorate_realms::tree::NodeKind;
 use serde_json::{Value, json};
 
-use super::owners::{Lines, Owned, place_in_line, stand};
-use super::{Picture, ROWS, Top, Wish, letters};
+use super::ephemerals::{EphemeralScan, LockQueues, add_contender, parse_lock_path};
+use super::{PageQuery, ROWS_MAX, StateView, TopN, to_latin1};
 
 /// The maximum number of leases and keys, in total, that one page may scan.
-const VISITS: usize = 100_000;
+const VISITS_MAX: usize = 100_000;
 
 /// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions without any fill the rest of the page.
-pub fn sessions(Picture { tree, .. }: &Picture, owned: &Owned) -> Value {
-    let (all, ids) = tree.sessions();
-    let mut top = owned.sessions.clone();
-    let owners: Vec<u64> = owned.sessions.clone().into_rows().map(|(_, id)| id).collect();
-    ids.take(ROWS).filter(|id| !owners.contains(id)).for_each(|id| top.offer(0, id));
+pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Value {
+    let (total, ids) = tree.sessions();
+    let mut top = scan.sessions.clone();
+    let owners: Vec<u64> = scan.sessions.clone().into_rows().map(|(_, id)| id).collect();
+    ids.take(ROWS_MAX).filter(|id| !owners.contains(id)).for_each(|id| top.insert(0, id));
     let row = |(ephemerals, id): (u64, u64)| {
         let session = tree.session(id)?; // The session may have ended since the scan.
         Some(json!({
@@ -30,17 +30,17 @@ pub fn sessions(Picture { tree, .. }: &Picture, owned: &Owned) -> Value {
             "node": session.owner.node().0,
         }))
     };
-    json!({ "rows": top.into_rows().filter_map(row).collect::<Vec<_>>(), "all": all })
+    json!({ "rows": top.into_rows().filter_map(row).collect::<Vec<_>>(), "all": total })
 }
 
 /// Leases, sorted by their number of keys.
-pub fn leases(keys: &kv::Picture) -> Value {
-    let (mut top, mut left) = (Top::default(), VISITS);
+pub fn leases(keys: &kv::ReadView) -> Value {
+    let (mut top, mut remaining) = (TopN::default(), VISITS_MAX);
     for (lease, ttl_s) in keys.leases() {
-        let count = keys.keys_of(lease).take(left).count();
-        top.offer(count as u64, (lease, ttl_s));
-        left = left.saturating_sub(1 + count);
-        if left == 0 {
+        let count = keys.lease_keys(lease).take(remaining).count();
+        top.insert(count as u64, (lease, ttl_s));
+        remaining = remaining.saturating_sub(1 + count);
+        if remaining == 0 {
             break;
         }
     }
@@ -53,74 +53,80 @@ pub fn leases(keys: &kv::Picture) -> Value {
 
 /// Locks, sorted by their number of waiters. Recognizes the znodes and keys of the usual lock and election recipes. Also lists
 /// keys held by Consul sessions, whose waiters are unknown.
-pub fn locks(picture: &Picture, owned: &Owned) -> Value {
-    let mut top = Top::default();
-    let mut add = |of: &'static str, lines: &Lines| {
-        for (name, line) in lines {
-            top.offer(line.people - 1, (of, name.clone(), format!("{:x}", line.holder)));
+pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
+    let mut top = TopN::default();
+    let mut add = |kind: &'static str, queues: &LockQueues| {
+        for (name, queue) in queues {
+            top.insert(queue.contenders - 1, (kind, name.clone(), format!("{:x}", queue.holder)));
         }
     };
-    add("znodes", &owned.lines);
-    add("keys", &queues(&picture.keys));
-    for (held, _) in picture.catalog.table(Place::Held).ascend(std::ops::Bound::Unbounded).take(ROWS) {
-        let held = held.to_vec();
-        if let Some((session, key)) = held.split_first_chunk::<16>() {
-            top.offer(0, ("entries", key.to_vec(), uuid(session)));
+    add("znodes", &scan.queues);
+    add("keys", &key_lock_queues(&view.keys));
+    for (lock_key, _) in
+        view.catalog.table(TableId::SessionLocks).ascend(std::ops::Bound::Unbounded).take(ROWS_MAX)
+    {
+        let lock_key = lock_key.to_vec();
+        if let Some((session, key)) = lock_key.split_first_chunk::<16>() {
+            top.insert(0, ("entries", key.to_vec(), format_uuid(session)));
         }
     }
-    let row = |(waiting, (of, name, holder)): (u64, (&str, Vec<u8>, String))| {
-        let name = letters(&name);
-        json!({ "of": of, "name": name, "holder": holder, "waiting": waiting })
+    let row = |(waiter_count, (kind, name, holder)): (u64, (&str, Vec<u8>, String))| {
+        let name = to_latin1(&name);
+        json!({ "of": kind, "name": name, "holder": holder, "waiting": waiter_count })
     };
     json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>() })
 }
 
 /// Finds etcd-style locks. Each contender creates the key `NAME/LEASE`, attached to that lease.
-fn queues(keys: &kv::Picture) -> Lines {
-    let (mut lines, mut left) = (BTreeMap::new(), VISITS);
+fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
+    let (mut queues, mut remaining) = (BTreeMap::new(), VISITS_MAX);
     for (lease, _) in keys.leases() {
-        let ending = format!("/{lease:x}");
-        for key in keys.keys_of(lease).take(left) {
-            if let Some(name) = key.strip_suffix(ending.as_bytes())
+        let suffix = format!("/{lease:x}");
+        for key in keys.lease_keys(lease).take(remaining) {
+            if let Some(name) = key.strip_suffix(suffix.as_bytes())
                 && let Some(record) = keys.record(&key)
             {
-                stand(&mut lines, name, record.create, lease);
+                add_contender(&mut queues, name, record.create_revision, lease);
             }
-            left -= 1;
+            remaining -= 1;
         }
-        left = left.saturating_sub(1);
-        if left == 0 {
+        remaining = remaining.saturating_sub(1);
+        if remaining == 0 {
             break;
         }
     }
-    lines
+    queues
 }
 
 /// The sessions or leases that hold or wait for a lock, in order of arrival.
-pub fn line(picture: &Picture, Wish { at, .. }: &Wish, of_keys: bool) -> Value {
-    let (mut line, mut left) = (Vec::new(), VISITS);
-    if of_keys {
-        let (from, bounds) =
-            ([at, &b"/"[..]].concat(), Bounds { revision: picture.keys.revision(), ..Bounds::default() });
-        picture.keys.scan((&from, b"\0"), &bounds, &mut left, |record, _| {
-            let name = record.key.strip_prefix(&from[..]);
+pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key_lock: bool) -> Value {
+    let (mut queue, mut remaining) = (Vec::new(), VISITS_MAX);
+    if is_key_lock {
+        let (prefix, params) = (
+            [target, &b"/"[..]].concat(),
+            RangeParams { revision: view.keys.revision(), ..RangeParams::default() },
+        );
+        view.keys.scan((&prefix, b"\0"), &params, &mut remaining, |record, _| {
+            let name = record.key.strip_prefix(&prefix[..]);
             if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
-                line.push((record.create, record.lease));
+                queue.push((record.create_revision, record.lease));
             }
             name.is_some()
         });
     } else {
-        picture.tree.children(at, b"", |name, node| {
-            let path = [at, &b"/"[..], name].concat();
-            if let (Kind::Ephemeral { session }, Some((_, came))) = (node.kind(), place_in_line(&path)) {
-                line.push((came, session));
+        view.tree.children(target, b"", |name, node| {
+            let path = [target, &b"/"[..], name].concat();
+            if let (NodeKind::Ephemeral { session }, Some((_, sequence))) =
+                (node.kind(), parse_lock_path(&path))
+            {
+                queue.push((sequence, session));
             }
-            left -= 1;
-            left > 0
+            remaining -= 1;
+            remaining > 0
         });
     }
-    line.sort_unstable();
-    let all = line.len();
-    let row = |(came, who): (u64, u64)| json!({ "came": came, "id": format!("{who:x}") });
-    json!({ "rows": line.into_iter().take(ROWS).map(row).collect::<Vec<_>>(), "all": all })
+    queue.sort_unstable();
+    let total = queue.len();
+    let row = |(sequence, owner): (u64, u64)| json!({ "came": sequence, "id": format!("{owner:x}") });
+    json!({ "rows": queue.into_iter().take(ROWS_MAX).map(row).collect::<Vec<_>>(), "all": total })
 }

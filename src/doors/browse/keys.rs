@@ -1,57 +1,58 @@
 //! Pages for the keys of the native and etcd doors.
 
-use quorate_realms::kv::Picture;
-use quorate_realms::kv::ops::{Bounds, Record};
+use quorate_realms::kv::ReadView;
+use quorate_realms::kv::ops::{RangeParams, Record};
 use serde_json::{Value, json};
 
-use super::{ROWS, Wish, kubernetes, letters, page, value};
+use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
 
 /// The maximum number of records that one page may scan, including deleted keys that are not compacted yet.
-const VISITS: usize = 100_000;
+const VISITS_MAX: usize = 100_000;
 
-pub fn list(keys: &Picture, Wish { at, after, .. }: &Wish) -> Value {
+pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
     // Start right after the last key of the previous page.
-    let from = if after.is_empty() { at.clone() } else { [after, &b"\0"[..]].concat() };
-    let (mut rows, mut last, mut more) = (Vec::new(), Vec::new(), false);
-    let (mut visits, bounds) = (VISITS, Bounds { revision: keys.revision(), ..Bounds::default() });
-    let stopped = keys.scan((&from, b"\0"), &bounds, &mut visits, |record, _| {
-        let is_below = record.key.starts_with(at);
-        more = is_below && rows.len() == ROWS;
-        if is_below && !more {
-            rows.push(shown(record));
+    let start_key = if after.is_empty() { target.clone() } else { [after, &b"\0"[..]].concat() };
+    let (mut rows, mut last, mut has_more) = (Vec::new(), Vec::new(), false);
+    let (mut visits, params) =
+        (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
+    let resume_key = keys.scan((&start_key, b"\0"), &params, &mut visits, |record, _| {
+        let has_prefix = record.key.starts_with(target);
+        has_more = has_prefix && rows.len() == ROWS_MAX;
+        if has_prefix && !has_more {
+            rows.push(record_row(record));
             last = record.key.to_vec();
         }
-        is_below && !more
+        has_prefix && !has_more
     });
-    if let Some(next) = stopped {
-        (last, more) = (next, true);
+    if let Some(next) = resume_key {
+        (last, has_more) = (next, true);
     }
-    let mut page = page(rows, &last, more);
+    let mut page = page_json(rows, &last, has_more);
     page["revision"] = keys.revision().into();
     page["compacted"] = keys.compacted().into();
     page
 }
 
 /// One key, at the current or the requested revision.
-pub fn one(keys: &Picture, wish: &Wish) -> Option<Value> {
-    let revision = keys.readable(wish.revision).ok()?;
-    let (mut found, bounds) = (None, Bounds { revision, ..Bounds::default() });
-    keys.scan((&wish.at, b""), &bounds, &mut 1, |record, _| {
-        let mut one = shown(record);
-        one["value"] = value(record.value);
-        found = Some(one);
+pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
+    let revision = keys.resolve_revision(query.revision).ok()?;
+    let (mut result, params) = (None, RangeParams { revision, ..RangeParams::default() });
+    keys.scan((&query.target, b""), &params, &mut 1, |record, _| {
+        let mut row = record_row(record);
+        row["value"] = value_json(record.value);
+        result = Some(row);
         false
     });
-    found
+    result
 }
 
 /// A key's versions, newest first. `after` is the number of the last change on the previous page.
-pub fn history(keys: &Picture, Wish { at, after, .. }: &Wish) -> Option<Value> {
-    let behind = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
-    let (mut rows, mut last, mut more) = (Vec::new(), 0, false);
-    keys.past(at, behind, |change, revision, record| {
-        more = rows.len() == ROWS;
-        if more {
+pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
+    let cursor = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
+    let (mut rows, mut last, mut has_more) = (Vec::new(), 0, false);
+    keys.for_each_version(target, cursor, |change, revision, record| {
+        has_more = rows.len() == ROWS_MAX;
+        if has_more {
             return false;
         }
         last = change;
@@ -60,18 +61,18 @@ pub fn history(keys: &Picture, Wish { at, after, .. }: &Wish) -> Option<Value> {
         true
     });
     (!rows.is_empty()).then(
-        || json!({ "rows": rows, "next": more.then(|| last.to_string()), "compacted": keys.compacted() }),
+        || json!({ "rows": rows, "next": has_more.then(|| last.to_string()), "compacted": keys.compacted() }),
     )
 }
 
-fn shown(record: &Record<'_>) -> Value {
+fn record_row(record: &Record<'_>) -> Value {
     json!({
-        "key": letters(record.key),
-        "created": record.create,
-        "modified": record.modified,
+        "key": to_latin1(record.key),
+        "created": record.create_revision,
+        "modified": record.mod_revision,
         "version": record.version,
         "lease": (record.lease != 0).then(|| format!("{:x}", record.lease)),
         "length": record.value.len(),
-        "object": kubernetes::object(record.value),
+        "object": kubernetes::describe_object(record.value),
     })
 }

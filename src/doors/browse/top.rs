@@ -3,26 +3,26 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::ROWS;
+use super::ROWS_MAX;
 
-/// Keeps the `ROWS` items with the highest cost.
+/// Keeps the `ROWS_MAX` items with the highest cost.
 #[derive(Clone, Debug)]
-pub struct Top<T>(BinaryHeap<Reverse<(u64, T)>>);
+pub struct TopN<T>(BinaryHeap<Reverse<(u64, T)>>);
 
-impl<T: Ord> Default for Top<T> {
-    fn default() -> Top<T> {
-        Top(BinaryHeap::new())
+impl<T: Ord> Default for TopN<T> {
+    fn default() -> TopN<T> {
+        TopN(BinaryHeap::new())
     }
 }
 
-impl<T: Ord> Top<T> {
-    pub fn offer(&mut self, cost: u64, one: T) {
-        if self.0.len() < ROWS {
-            self.0.push(Reverse((cost, one)));
-        } else if let Some(mut least) = self.0.peek_mut()
-            && (cost, &one) > (least.0.0, &least.0.1)
+impl<T: Ord> TopN<T> {
+    pub fn insert(&mut self, cost: u64, item: T) {
+        if self.0.len() < ROWS_MAX {
+            self.0.push(Reverse((cost, item)));
+        } else if let Some(mut smallest) = self.0.peek_mut()
+            && (cost, &item) > (smallest.0.0, &smallest.0.1)
         {
-            *least = Reverse((cost, one));
+            *smallest = Reverse((cost, item));
         }
     }
 

@@ -3,18 +3,18 @@
 use quorate_base::date;
 use quorate_realms::tree::acl::{entries, perm};
 use quorate_realms::tree::jute::AclEntry;
-use quorate_realms::tree::{Kind, Picture};
+use quorate_realms::tree::{NodeKind, ReadView};
 use serde_json::{Value, json};
 
-use super::{ROWS, Wish, letters, page, value};
+use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 
-pub fn node(tree: &Picture, wish: &Wish) -> Option<Value> {
-    let (node, list) = tree.node(&wish.at)?;
+pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
+    let (node, acl) = tree.node(&query.target)?;
     let stat = node.stat();
     let zxid = |zxid: i64| format!("0x{zxid:x}");
     let date = |ms: i64| date::date(ms as u64);
     Some(json!({
-        "kind": kind(node.kind()),
+        "kind": kind_name(node.kind()),
         "stat": [
             ["czxid", zxid(stat.czxid)], ["ctime", date(stat.ctime)],
             ["mzxid", zxid(stat.mzxid)], ["mtime", date(stat.mtime)],
@@ -23,41 +23,41 @@ pub fn node(tree: &Picture, wish: &Wish) -> Option<Value> {
             ["ephemeralOwner", format!("0x{:x}", stat.ephemeral_owner)],
             ["dataLength", stat.data_length.to_string()], ["numChildren", stat.num_children.to_string()],
         ],
-        "acl": entries(list).map(allowed).collect::<Vec<_>>(),
-        "value": node.data().map(value),
+        "acl": entries(acl).map(acl_entry_json).collect::<Vec<_>>(),
+        "value": node.data().map(value_json),
     }))
 }
 
-pub fn children(tree: &Picture, wish: &Wish) -> Option<Value> {
-    tree.node(&wish.at)?;
-    let (mut rows, mut last, mut more) = (Vec::new(), Vec::new(), false);
-    tree.children(&wish.at, &wish.after, |name, node| {
-        more = rows.len() == ROWS;
-        if !more {
+pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
+    tree.node(&query.target)?;
+    let (mut rows, mut last, mut has_more) = (Vec::new(), Vec::new(), false);
+    tree.children(&query.target, &query.after, |name, node| {
+        has_more = rows.len() == ROWS_MAX;
+        if !has_more {
             rows.push(json!({
-                "name": letters(name),
-                "kind": kind(node.kind()),
+                "name": to_latin1(name),
+                "kind": kind_name(node.kind()),
                 "children": node.children(),
                 "length": node.data().map_or(0, <[u8]>::len),
             }));
             last = name.to_vec();
         }
-        !more
+        !has_more
     });
-    Some(page(rows, &last, more))
+    Some(page_json(rows, &last, has_more))
 }
 
-fn kind(kind: Kind) -> String {
+fn kind_name(kind: NodeKind) -> String {
     match kind {
-        Kind::Plain => "persistent".into(),
-        Kind::Ephemeral { session } => format!("ephemeral, of session 0x{session:x}"),
-        Kind::Container => "container".into(),
-        Kind::Ttl { ms, .. } => format!("TTL of {ms} ms"),
+        NodeKind::Persistent => "persistent".into(),
+        NodeKind::Ephemeral { session } => format!("ephemeral, of session 0x{session:x}"),
+        NodeKind::Container => "container".into(),
+        NodeKind::Ttl { ttl_ms, .. } => format!("TTL of {ttl_ms} ms"),
     }
 }
 
 /// Formats an ACL entry. Omits the hash of a digest id, because it would allow offline password guessing.
-fn allowed(entry: AclEntry<'_>) -> Value {
+fn acl_entry_json(entry: AclEntry<'_>) -> Value {
     let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let (scheme, mut id) = (text(entry.scheme), text(entry.id));
     if scheme == "digest" {
@@ -66,6 +66,6 @@ fn allowed(entry: AclEntry<'_>) -> Value {
     let perms =
         [(perm::CREATE, 'c'), (perm::DELETE, 'd'), (perm::READ, 'r'), (perm::WRITE, 'w'), (perm::ADMIN, 'a')];
     let perms: String =
-        perms.iter().filter(|(perm, _)| entry.perms & perm != 0).map(|(_, sign)| sign).collect();
+        perms.iter().filter(|(perm, _)| entry.perms & perm != 0).map(|(_, letter)| letter).collect();
     json!({ "scheme": scheme, "id": id, "perms": perms })
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Only charges up to this size may use the last eighth of a budget, so large ones cannot block all others.
-const SMALL: usize = 64 << 10;
+const SMALL_CHARGE_MAX: usize = 64 << 10;
 
 /// A number of bytes that threads share. A clone refers to the same bytes. The default has no limit.
 #[derive(Clone, Debug)]
@@ -45,12 +45,12 @@ impl Charge {
     /// Returns false, and changes nothing, if the budget has no room.
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
-        let (Budget { limit, used }, more) = (&self.budget, bytes.saturating_sub(self.bytes));
-        let limit = limit - if bytes > SMALL { limit / 8 } else { 0 };
-        let add = |used: usize| Some(used + more).filter(|sum| *sum <= limit);
-        let fits = more == 0 || used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        let (Budget { limit, used }, extra_bytes) = (&self.budget, bytes.saturating_sub(self.bytes));
+        let limit = limit - if bytes > SMALL_CHARGE_MAX { limit / 8 } else { 0 };
+        let add = |used: usize| Some(used + extra_bytes).filter(|sum| *sum <= limit);
+        let fits = extra_bytes == 0 || used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
         if fits {
-            self.bytes += more;
+            self.bytes += extra_bytes;
         }
         fits
     }

@@ -1,50 +1,51 @@
-//! The queues between a node's edge lanes and its mover, the thread that talks to the old system during a move.
+//! The queues between a node's edges and its mover, the thread that communicates with the source cluster during a move.
 //!
-//! A lane passes on the requests that the realm has bounced. The mover has no lane of its own, so lane 0 issues its commands.
+//! An edge sends the mover the requests that the realm has marked for forwarding. The mover cannot propose commands itself, so
+//! edge 0 proposes them on its behalf.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_base::Epoch;
-use quorate_realms::kv::Picture;
-use quorate_realms::kv::source::{Comparison, Phase, Source};
+use quorate_realms::kv::ReadView;
+use quorate_realms::kv::move_state::{Comparison, MoveState, Phase};
 
-use crate::Seen;
+use crate::NodeState;
 
-/// What the mover knows of its node's applied state.
+/// A summary of the node's applied state, published for the mover.
 #[derive(Clone, Debug, Default)]
-pub struct View {
-    pub source: Source,
+pub struct AppliedState {
+    pub move_state: MoveState,
     pub comparison: Comparison,
     pub revision: u64,
     pub compacted: u64,
     pub keys: u64,
     pub leases: u64,
     pub bytes: u64,
-    pub has_users: bool,
+    pub is_auth_enabled: bool,
     pub auth_revision: u64,
-    pub is_crowded: bool,
+    pub is_nearly_full: bool,
     pub level: u16,
     /// The epoch, if this node is the leader.
-    pub leads: Option<Epoch>,
+    pub leader_epoch: Option<Epoch>,
 }
 
 #[derive(Debug)]
 pub enum ToMover {
-    /// A client's request, encoded as a `Bounced`.
+    /// A client's request, encoded as a `ForwardedRequest`.
     Relay {
-        lane: u8,
-        ticket: u64,
+        edge_index: u8,
+        request_id: u64,
         request: Vec<u8>,
     },
-    /// The reply to `ToLane::Write` or `ToLane::Picture`. `None` if the outcome is unknown.
+    /// The reply to `ToEdge::Write` or `ToEdge::ReadView`. `None` if the outcome is unknown.
     Outcome {
         id: u32,
         reply: Option<Vec<u8>>,
     },
-    Picture {
+    ReadView {
         id: u32,
-        picture: Arc<Picture>,
+        view: Arc<ReadView>,
     },
     /// A client's read and this node's response, in the door's wire format.
     Sample {
@@ -54,97 +55,106 @@ pub enum ToMover {
 }
 
 #[derive(Debug)]
-pub enum ToLane {
-    Relayed {
-        ticket: u64,
-        result: Relayed,
+pub enum ToEdge {
+    RelayResult {
+        request_id: u64,
+        result: RelayResult,
     },
     /// Proposes a `MOVE` command.
     Write {
         id: u32,
         payload: Vec<u8>,
     },
-    Picture {
+    ReadView {
         id: u32,
     },
 }
 
-/// The result of a bounced request.
+/// The result of a request that was forwarded to the source cluster.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Relayed {
-    /// The old system's answer, in the realm's encoding.
+pub enum RelayResult {
+    /// The source's response, in the realm's encoding.
     Reply(Vec<u8>),
-    /// The old system may have executed the write.
+    /// The source may or may not have executed the write.
     Unknown,
-    /// It was not executed, and this cluster leads now: issue it again.
-    Again,
-    /// This node has all that the old system had acknowledged when the read began: a local read is linearizable.
-    Current,
+    /// The request was not executed, and this cluster is now the primary. The edge must issue it again.
+    Retry,
+    /// This node has applied everything that the source had acknowledged when the read began, so a local read is linearizable.
+    CaughtUp,
 }
 
 #[derive(Default)]
 struct Mailbox {
-    items: Mutex<Vec<ToLane>>,
+    items: Mutex<Vec<ToEdge>>,
     has_items: AtomicBool,
 }
 
-pub struct Exchange {
-    lanes: Vec<Mailbox>,
+pub struct MoverChannels {
+    edges: Vec<Mailbox>,
     inbox: Mutex<Vec<ToMover>>,
-    view: Mutex<View>,
-    /// Writes may skip the realm: the old system leads, and there are no permissions to check.
+    state: Mutex<AppliedState>,
+    /// Whether writes can be forwarded without going through the log, because the source is the primary and there are no
+    /// permissions to check.
     is_direct: AtomicBool,
-    one_in: AtomicU32,
+    sample_interval: AtomicU32,
     wake_mover: Box<dyn Fn() + Send + Sync>,
 }
 
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().expect("the lock is not poisoned")
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("the lock is not poisoned")
 }
 
-impl Exchange {
-    pub fn new(lanes: usize, wake_mover: impl Fn() + Send + Sync + 'static) -> Exchange {
-        let (inbox, view, is_direct, one_in) = Default::default();
-        let lanes = (0..lanes).map(|_| Mailbox::default()).collect();
-        Exchange { lanes, inbox, view, is_direct, one_in, wake_mover: Box::new(wake_mover) }
+impl MoverChannels {
+    pub fn new(edges: usize, wake_mover: impl Fn() + Send + Sync + 'static) -> MoverChannels {
+        let (inbox, state, is_direct, sample_interval) = Default::default();
+        let edges = (0..edges).map(|_| Mailbox::default()).collect();
+        MoverChannels { edges, inbox, state, is_direct, sample_interval, wake_mover: Box::new(wake_mover) }
     }
 
-    /// Updates the view. Called after each turn of the apply stage.
-    pub fn see(&self, seen: &Seen<'_>) {
-        let (kv, standing) = (seen.machine.kv(), seen.standing);
-        let (source, mut view) = (kv.source(), lock(&self.view));
-        let leads = (standing.leader == Some(standing.me)).then_some(standing.epoch);
-        let is_other = view.source.version != source.version || view.leads != leads;
-        let has_moved = (view.revision, view.compacted) != (kv.revision(), kv.compacted());
-        if is_other {
-            (view.source, view.comparison, view.leads) = (source.clone(), kv.comparison(), leads);
+    /// Refreshes the `AppliedState`, and wakes the mover after a relevant change. Called after each turn of the apply stage.
+    pub fn observe(&self, node: &NodeState<'_>) {
+        let (kv, cluster_view) = (node.machine.kv(), node.cluster_view);
+        let (move_state, mut state) = (kv.move_state(), lock(&self.state));
+        let leader_epoch = (cluster_view.leader == Some(cluster_view.node_id)).then_some(cluster_view.epoch);
+        let has_changed =
+            state.move_state.version != move_state.version || state.leader_epoch != leader_epoch;
+        let has_advanced = (state.revision, state.compacted) != (kv.revision(), kv.compact_revision());
+        if has_changed {
+            (state.move_state, state.comparison, state.leader_epoch) =
+                (move_state.clone(), kv.comparison(), leader_epoch);
         }
-        (view.revision, view.compacted, view.bytes) = (kv.revision(), kv.compacted(), kv.filling().0);
-        (view.has_users, view.auth_revision) = (kv.has_users(), kv.auth_revision());
-        ((view.keys, view.leases), view.is_crowded) = (kv.counts(), kv.is_crowded());
-        view.level = seen.machine.core().level();
-        drop(view);
-        self.is_direct.store(source.phase == Phase::Following && !kv.has_users(), Ordering::Relaxed);
-        self.one_in.store(source.one_in, Ordering::Relaxed);
-        if is_other || has_moved && (source.follows() || source.feeds() && leads.is_some()) {
+        (state.revision, state.compacted, state.bytes) =
+            (kv.revision(), kv.compact_revision(), kv.quota_usage().0);
+        (state.is_auth_enabled, state.auth_revision) = (kv.is_auth_enabled(), kv.auth_revision());
+        ((state.keys, state.leases), state.is_nearly_full) = (kv.counts(), kv.is_nearly_full());
+        state.level = node.machine.core().level();
+        drop(state);
+        self.is_direct
+            .store(move_state.phase == Phase::Following && !kv.is_auth_enabled(), Ordering::Relaxed);
+        self.sample_interval.store(move_state.sample_interval, Ordering::Relaxed);
+        if has_changed
+            || has_advanced
+                && (move_state.is_following()
+                    || move_state.is_reverse_replicating() && leader_epoch.is_some())
+        {
             (self.wake_mover)();
         }
     }
 
-    pub fn view(&self) -> View {
-        lock(&self.view).clone()
+    pub fn state(&self) -> AppliedState {
+        lock(&self.state).clone()
     }
 
     pub fn is_direct(&self) -> bool {
         self.is_direct.load(Ordering::Relaxed)
     }
 
-    /// One of this many reads is to be sent as a `Sample`. 0: none.
-    pub fn one_in(&self) -> u32 {
-        self.one_in.load(Ordering::Relaxed)
+    /// One in this many reads should be sent as a `Sample`. 0 disables sampling.
+    pub fn sample_interval(&self) -> u32 {
+        self.sample_interval.load(Ordering::Relaxed)
     }
 
-    pub fn tell_mover(&self, item: ToMover) {
+    pub fn send_to_mover(&self, item: ToMover) {
         lock(&self.inbox).push(item);
         (self.wake_mover)();
     }
@@ -153,28 +163,29 @@ impl Exchange {
         std::mem::take(&mut lock(&self.inbox))
     }
 
-    /// The mover's driver must wake each lane that `has_mail`.
-    pub fn tell_lane(&self, lane: u8, item: ToLane) {
-        let mailbox = &self.lanes[usize::from(lane)];
+    /// Queues a message without waking the edge. The code that runs the mover must wake each edge for which `has_messages` is
+    /// true.
+    pub fn send_to_edge(&self, edge_index: u8, item: ToEdge) {
+        let mailbox = &self.edges[usize::from(edge_index)];
         let mut items = lock(&mailbox.items);
         items.push(item);
         mailbox.has_items.store(true, Ordering::Release);
     }
 
-    pub fn has_mail(&self, lane: u8) -> bool {
-        self.lanes[usize::from(lane)].has_items.load(Ordering::Acquire)
+    pub fn has_messages(&self, edge_index: u8) -> bool {
+        self.edges[usize::from(edge_index)].has_items.load(Ordering::Acquire)
     }
 
-    pub fn take_for_lane(&self, lane: u8) -> Vec<ToLane> {
-        let mailbox = &self.lanes[usize::from(lane)];
+    pub fn take_for_edge(&self, edge_index: u8) -> Vec<ToEdge> {
+        let mailbox = &self.edges[usize::from(edge_index)];
         let mut items = lock(&mailbox.items);
         mailbox.has_items.store(false, Ordering::Release);
         std::mem::take(&mut items)
     }
 }
 
-impl std::fmt::Debug for Exchange {
+impl std::fmt::Debug for MoverChannels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "an exchange with {} lanes", self.lanes.len())
+        write!(f, "an exchange with {} lanes", self.edges.len())
     }
 }

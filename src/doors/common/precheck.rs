@@ -3,16 +3,18 @@
 use quorate_realms::precheck;
 use quorate_state::{Command, Envelope, RealmId};
 
-use crate::{Cx, Level, Write};
+use crate::{Consistency, Cx, WriteHeader};
 
 impl Cx<'_> {
     /// Asks whether a command of the `kv` or `core` realm may be logged. The answer is a `Precheck`. The read is linearizable, so a
     /// node that lags never rejects a permitted write.
-    pub fn precheck(&mut self, write: &Write, token: u64, payload: &[u8]) {
-        let Write { realm, kind, principal, session, request, .. } = *write;
+    pub fn precheck(&mut self, write: &WriteHeader, token: u64, payload: &[u8]) {
+        let WriteHeader { realm, kind, principal, session, request, .. } = *write;
         let envelope =
             Envelope { realm: realm as u8, kind, principal, session, request, ..Envelope::default() };
         let command = Command { envelope, payload };
-        self.read(RealmId::Core, Level::Linearizable, token, |out| precheck::write_query(&command, out));
+        self.read(RealmId::Core, Consistency::Linearizable, token, |out| {
+            precheck::write_query(&command, out)
+        });
     }
 }

@@ -1,5 +1,5 @@
-//! Health probes that a door sends to other hosts. A probe is a state machine without sockets or clocks. `drive` performs its I/O
-//! outside the event loops and feeds the results back as events.
+//! Health probes that a door sends to other hosts. A probe is a state machine without sockets or clocks. The runtime performs its
+//! I/O outside the event loops and passes the results back as events.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -7,41 +7,41 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
 
-/// This header marks the request of an HTTP check. The client that registered the check chose its content, so its source address
-/// means nothing.
-pub const CHECK: &str = "X-Quorate-Check";
+/// Marks a request sent by an HTTP health check. The client that registered the check controls the request, so its source address
+/// must not be trusted.
+pub const CHECK_HEADER: &str = "X-Quorate-Check";
 
-/// The maximum number of probes that run at once, apart from long talks.
+/// The maximum number of concurrent probes, not counting long-running ones.
 pub const RUNNING_MAX: usize = 256;
 
 /// A request to run a probe.
 pub struct Probe {
-    pub talk: Box<dyn Talk>,
+    pub protocol: Box<dyn ProbeProtocol>,
     /// The time limit for the whole probe.
     pub timeout: Nanos,
-    pub reach: Reach,
-    pub cancel: Option<Cancel>,
+    pub policy: AddressPolicy,
+    pub cancel: Option<CancelToken>,
     /// Called with the resulting status and an explanation, unless the probe is cancelled.
-    pub done: Box<dyn FnOnce(&'static str, String) + Send>,
+    pub on_done: Box<dyn FnOnce(&'static str, String) + Send>,
 }
 
-/// Dropping it cancels a probe.
+/// Cancels a probe when it is dropped.
 #[derive(Default)]
 pub struct CancelGuard(Arc<Interrupt>);
 
 /// The probe's side of a `CancelGuard`.
-pub struct Cancel(Weak<Interrupt>);
+pub struct CancelToken(Weak<Interrupt>);
 
 #[derive(Default)]
 struct Interrupt(Mutex<Option<Box<dyn FnOnce() + Send>>>);
 
 impl CancelGuard {
-    pub fn cancel(&self) -> Cancel {
-        Cancel(Arc::downgrade(&self.0))
+    pub fn token(&self) -> CancelToken {
+        CancelToken(Arc::downgrade(&self.0))
     }
 }
 
-impl Cancel {
+impl CancelToken {
     pub fn is_cancelled(&self) -> bool {
         self.0.strong_count() == 0
     }
@@ -63,28 +63,29 @@ impl Drop for Interrupt {
     }
 }
 
-pub trait Talk: Send {
-    fn go_on(&mut self, event: Event<'_>) -> Step;
+pub trait ProbeProtocol: Send {
+    fn on_event(&mut self, event: Event<'_>) -> Step;
 
-    /// A long talk does not share threads with others, and the time limit applies to each of its steps. It must end by itself.
-    fn is_long(&self) -> bool {
+    /// A long-running probe gets its own thread, and the timeout applies to each step separately. Such a probe must terminate by
+    /// itself.
+    fn is_long_running(&self) -> bool {
         false
     }
 }
 
 #[derive(Debug)]
 pub enum Event<'a> {
-    Begins,
+    Started,
     Connected,
-    Heard(&'a [u8]),
+    Received(&'a [u8]),
     /// The remote side has closed the connection.
-    Ended,
+    Closed,
     /// The timeout passed without input.
-    Silence,
-    /// An I/O error. `answers` is set if the host responded, for example by refusing the connection.
+    TimedOut,
+    /// An I/O error. `is_reachable` is set if the host responded, for example by refusing the connection.
     Failed {
-        why: String,
-        answers: bool,
+        reason: String,
+        is_reachable: bool,
     },
     /// A program has ended. Holds its exit code, unless it was killed, and its output.
     Exited(Option<i32>, &'a [u8]),
@@ -93,86 +94,87 @@ pub enum Event<'a> {
 #[derive(Debug)]
 pub enum Step {
     /// Opens a connection, closing the current one first.
-    Connect(Place),
-    Say(Vec<u8>),
-    Listen,
-    Run(Vec<String>),
+    Connect(Endpoint),
+    Send(Vec<u8>),
+    Receive,
+    Exec(Vec<String>),
     Done(&'static str, String),
 }
 
 /// Where to connect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct Endpoint {
     pub host: String,
     pub port: u16,
     /// Use UDP instead of TCP.
     pub is_udp: bool,
-    pub tls: Option<Tls>,
+    pub tls: Option<TlsOptions>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tls {
+pub struct TlsOptions {
     /// The name that the certificate must have. If empty, the host name is used.
-    pub name: String,
+    pub server_name: String,
     /// Skip certificate verification.
-    pub trusts_all: bool,
+    pub skip_verify: bool,
     /// Negotiate HTTP/2.
     pub is_http2: bool,
 }
 
 /// The addresses that a probe may connect to. Also applies after name resolution and redirects.
 #[derive(Clone, Debug, Default)]
-pub struct Reach {
+pub struct AddressPolicy {
     /// Allows every address, including the server's own loopback.
-    pub is_local: bool,
+    pub allows_all: bool,
     /// If not empty, allows only these networks.
-    pub nets: Arc<[Net]>,
+    pub nets: Arc<[Cidr]>,
 }
 
-impl Reach {
-    pub fn allows(&self, to: IpAddr) -> bool {
-        let to = to.to_canonical();
-        let is_near = match to {
-            IpAddr::V4(to) => {
-                to.is_loopback() || to.is_link_local() || to.is_broadcast() || to.octets()[0] == 0
+impl AddressPolicy {
+    pub fn allows(&self, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        let is_local = match ip {
+            IpAddr::V4(ip) => {
+                ip.is_loopback() || ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0
             }
-            IpAddr::V6(to) => to.is_loopback() || to.is_unspecified() || to.is_unicast_link_local(),
+            IpAddr::V6(ip) => ip.is_loopback() || ip.is_unspecified() || ip.is_unicast_link_local(),
         };
-        self.is_local
-            || !is_near
-                && !to.is_multicast()
-                && (self.nets.is_empty() || self.nets.iter().any(|net| net.has(to)))
+        self.allows_all
+            || !is_local
+                && !ip.is_multicast()
+                && (self.nets.is_empty() || self.nets.iter().any(|net| net.contains(ip)))
     }
 }
 
 /// A network in CIDR notation, such as `10.0.0.0/8`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Net {
-    start: IpAddr,
-    bits: u32,
+pub struct Cidr {
+    network: IpAddr,
+    prefix_len: u32,
 }
 
-impl Net {
-    fn has(&self, address: IpAddr) -> bool {
-        let number = |address: IpAddr| match address {
+impl Cidr {
+    fn contains(&self, address: IpAddr) -> bool {
+        let to_bits = |address: IpAddr| match address {
             IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
             IpAddr::V6(address) => Ipv6Addr::to_bits(address),
         };
-        let apart = number(self.start) ^ number(address);
-        self.start.is_ipv4() == address.is_ipv4() && apart.leading_zeros() >= self.bits
+        let diff = to_bits(self.network) ^ to_bits(address);
+        self.network.is_ipv4() == address.is_ipv4() && diff.leading_zeros() >= self.prefix_len
     }
 }
 
-impl std::str::FromStr for Net {
+impl std::str::FromStr for Cidr {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Net, String> {
-        let bad = || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
-        let (start, bits) = text.split_once('/').unwrap_or((text, ""));
-        let start: IpAddr = start.parse().map_err(|_| bad())?;
-        let most = if start.is_ipv4() { 32 } else { 128 };
-        let bits = if bits.is_empty() { most } else { bits.parse().map_err(|_| bad())? };
-        if bits > most { Err(bad()) } else { Ok(Net { start, bits }) }
+    fn from_str(text: &str) -> Result<Cidr, String> {
+        let invalid = || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
+        let (network, prefix_len) = text.split_once('/').unwrap_or((text, ""));
+        let network: IpAddr = network.parse().map_err(|_| invalid())?;
+        let max = if network.is_ipv4() { 32 } else { 128 };
+        let prefix_len =
+            if prefix_len.is_empty() { max } else { prefix_len.parse().map_err(|_| invalid())? };
+        if prefix_len > max { Err(invalid()) } else { Ok(Cidr { network, prefix_len }) }
     }
 }
 
@@ -188,9 +190,10 @@ mod tests {
 
     #[test]
     fn remotely_registered_probes_cannot_reach_local_addresses() {
-        let nets: Arc<[Net]> = ["10.0.0.0/8", "fd00::/8"].map(|net| net.parse().unwrap()).into();
-        let [far, narrow] = [Arc::default(), nets.clone()].map(|nets| Reach { is_local: false, nets });
-        for (address, anywhere, in_nets) in [
+        let nets: Arc<[Cidr]> = ["10.0.0.0/8", "fd00::/8"].map(|net| net.parse().unwrap()).into();
+        let [any_remote, restricted] =
+            [Arc::default(), nets.clone()].map(|nets| AddressPolicy { allows_all: false, nets });
+        for (address, is_remote, in_nets) in [
             ("10.1.2.3", true, true),
             ("11.1.2.3", true, false),
             ("fd00::1", true, true),
@@ -203,10 +206,10 @@ mod tests {
             ("fe80::1", false, false),
             ("224.0.0.1", false, false),
         ] {
-            let to = address.parse().unwrap();
-            assert_eq!((far.allows(to), narrow.allows(to)), (anywhere, in_nets), "{address}");
-            assert!(Reach { is_local: true, nets: nets.clone() }.allows(to));
+            let ip = address.parse().unwrap();
+            assert_eq!((any_remote.allows(ip), restricted.allows(ip)), (is_remote, in_nets), "{address}");
+            assert!(AddressPolicy { allows_all: true, nets: nets.clone() }.allows(ip));
         }
-        assert!("10.0.0.0/33".parse::<Net>().is_err() && "x".parse::<Net>().is_err());
+        assert!("10.0.0.0/33".parse::<Cidr>().is_err() && "x".parse::<Cidr>().is_err());
     }
 }

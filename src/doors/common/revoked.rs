@@ -3,19 +3,19 @@
 use std::sync::{Arc, Weak};
 
 /// A picture of any realm. The reference prevents the reuse of its address.
-pub type AnyPicture = Weak<dyn Send + Sync>;
+pub type WeakView = Weak<dyn Send + Sync>;
 
 /// A set of pictures whose readers the edges must disconnect.
 #[derive(Debug)]
-pub struct Revoked(Vec<AnyPicture>);
+pub struct RevokedViews(Vec<WeakView>);
 
-impl Revoked {
-    pub fn new(mut all: Vec<AnyPicture>) -> Revoked {
-        all.sort_unstable_by_key(|picture| picture.as_ptr().addr());
-        Revoked(all)
+impl RevokedViews {
+    pub fn new(mut views: Vec<WeakView>) -> RevokedViews {
+        views.sort_unstable_by_key(|view| view.as_ptr().addr());
+        RevokedViews(views)
     }
 
-    pub fn contains<T>(&self, picture: &Arc<T>) -> bool {
-        self.0.binary_search_by_key(&Arc::as_ptr(picture).addr(), |picture| picture.as_ptr().addr()).is_ok()
+    pub fn contains<T>(&self, view: &Arc<T>) -> bool {
+        self.0.binary_search_by_key(&Arc::as_ptr(view).addr(), |view| view.as_ptr().addr()).is_ok()
     }
 }

@@ -1,4 +1,4 @@
-//! The node-wide part of a door: its configuration, the state that its lanes share, and its admin pages and metrics.
+//! The node-wide part of a door: its configuration, the state that its edges share, and its admin pages and metrics.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -6,98 +6,101 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_base::keys::BadConfig;
+use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
-use quorate_base::{ClusterId, Nanos, NodeId, Origin, Right};
-use quorate_observe::{Buckets, Published, Text};
+use quorate_base::{ClusterId, Nanos, NodeId, Origin, Permission};
+use quorate_observe::{Buckets, MetricsWriter, SharedHistogram};
 use quorate_realms::Machine;
 
-use super::exchange::Exchange;
+use super::exchange::MoverChannels;
 use super::probe::Probe;
-use super::{Door, Standing};
+use super::{ClusterView, Door};
 
-/// One protocol of a node. It makes a `Door` for each edge lane.
+/// The node-wide state of one protocol. It creates a `Door` for each edge.
 pub trait Server: Sized + Send + Sync + 'static {
-    /// Keys of the configuration, declared with `keys!`: each is a flag too.
+    /// The configuration keys, declared with `keys!`. Each key is also a command-line flag.
     type Args;
     /// The validated configuration, with defaults filled in.
     type Config: Clone + Debug;
     type Door: Door;
 
     /// The path prefix of this door's admin pages, such as `/commands`. The rest of a path is the page's name.
-    const PAGES: Option<&'static str> = None;
+    const PAGE_PREFIX: Option<&'static str> = None;
 
     /// Validates the arguments and returns the listen addresses and the configuration. Has no side effects.
-    fn check(args: &Self::Args, node: &NodeKeys<'_>) -> Result<(Places, Self::Config), BadConfig>;
+    fn validate(
+        args: &Self::Args,
+        node: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Self::Config), ConfigError>;
 
     /// Creates the server when the node starts.
-    fn open(config: &Self::Config, host: &Host) -> Result<Self, BadConfig>;
+    fn open(config: &Self::Config, host: &Host) -> Result<Self, ConfigError>;
 
-    /// Creates the door of one lane. `origin` identifies that lane's writes.
-    fn lane(&self, origin: Origin) -> Self::Door;
+    /// Creates the door for one edge. `origin` identifies that edge's writes.
+    fn new_door(&self, origin: Origin) -> Self::Door;
 
     /// Called after each turn of the apply stage's loop, to collect data for pages and metrics.
-    fn see(&self, seen: &Seen<'_>) {
-        let _ = seen;
+    fn observe(&self, state: &NodeState<'_>) {
+        let _ = state;
     }
 
-    /// Called once after all lanes exist. Lets a door publish the node's metrics under its own names.
-    fn count(&self, house: &Arc<Counted>) {
-        let _ = house;
+    /// Called once after all edges have been created. Lets a door publish the node's metrics under its own names.
+    fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {
+        let _ = metrics;
     }
 
-    /// Adds to the admin door's `/metrics`.
-    fn numbers(&self, now: Nanos, text: &mut Text) {
-        let _ = (now, text);
+    /// Appends this door's metrics to `/metrics` on the admin port.
+    fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
+        let _ = (now, writer);
     }
 
     /// A page's name in the audit log, and the permission that it requires.
-    fn page(&self, name: &str) -> (&'static str, Right) {
+    fn page_permission(&self, name: &str) -> (&'static str, Permission) {
         let _ = name;
-        ("", Right::ReadAll)
+        ("", Permission::ReadAll)
     }
 
-    /// Requests a page's data from the event loops, which the caller then wakes. Returns the request's number, or `None` if no
-    /// data is needed.
-    fn ask(&self, name: &str) -> Option<u64> {
+    /// Requests a page's data from the event loops, which the caller then wakes. Returns a request id, or `None` if no data is
+    /// needed.
+    fn request_page_data(&self, name: &str) -> Option<u64> {
         let _ = name;
         None
     }
 
     /// Whether the loops have supplied the data for this request.
-    fn has_answered(&self, asked: u64) -> bool {
-        let _ = asked;
+    fn is_page_ready(&self, request_id: u64) -> bool {
+        let _ = request_id;
         true
     }
 
     /// Builds the page from the available data.
-    fn show(&self, name: &str, now: Nanos) -> Page {
+    fn render_page(&self, name: &str, now: Nanos) -> Page {
         let _ = (name, now);
         Page::default()
     }
 
-    /// An optional worker with its own thread, for jobs that are too slow for a lane.
+    /// An optional worker with its own thread, for jobs that are too slow to run on an edge.
     fn worker(&self) -> Option<Worker> {
         None
     }
 }
 
 /// The addresses of a door's listeners.
-pub type Places = Vec<(Listener, SocketAddr)>;
+pub type ListenAddresses = Vec<(Listener, SocketAddr)>;
 
 /// The parts of the node's configuration that doors may need.
-pub struct NodeKeys<'a> {
+pub struct NodeSettings<'a> {
     pub id: NodeId,
-    pub data: &'a Path,
+    pub data_dir: &'a Path,
     /// The node's peer address.
     pub peer: Option<SocketAddr>,
     /// The node has TLS certificates.
-    pub in_tls: bool,
+    pub has_tls: bool,
     /// The arguments of all doors.
     pub doors: &'a [&'a dyn Any],
 }
 
-impl NodeKeys<'_> {
+impl NodeSettings<'_> {
     /// The arguments of another door, found by their type.
     pub fn args_of<T: Any>(&self) -> &T {
         self.doors.iter().find_map(|args| args.downcast_ref()).expect("the door is in the list")
@@ -106,41 +109,41 @@ impl NodeKeys<'_> {
 
 /// The services that a starting node provides to its doors.
 pub struct Host {
-    pub lanes: usize,
+    pub edge_count: usize,
     /// The current time on the stages' monotonic clock.
     pub now: Nanos,
     pub wall_ms: fn() -> u64,
     pub random: fn() -> u64,
-    /// Ends the process as the signal TERM does.
+    /// Shuts the process down, like SIGTERM.
     pub stop: fn(),
-    /// Makes it read its files again, as the signal HUP does.
+    /// Makes the process reload its files, like SIGHUP.
     pub reload: fn(),
     /// Starts a health probe.
     pub probe: fn(Probe),
-    /// Reads a file that the configuration names.
-    pub read: fn(&Path) -> Result<Vec<u8>, String>,
-    /// The way to the node's mover, if it is configured for a move.
-    pub exchange: Option<Arc<Exchange>>,
+    /// Reads a file that the configuration refers to.
+    pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
+    /// The channels to the node's mover, if a move is configured.
+    pub mover: Option<Arc<MoverChannels>>,
     /// The memory for requests that other systems answer.
-    pub forwarded: crate::Budget,
+    pub forward_budget: crate::Budget,
 }
 
-/// One view of the node, for all doors.
-pub struct Seen<'a> {
+/// The node's current state, passed to `Server::observe`.
+pub struct NodeState<'a> {
     pub now: Nanos,
-    pub standing: &'a Standing,
+    pub cluster_view: &'a ClusterView,
     pub machine: &'a Machine,
 }
 
 /// The node's own metrics, for doors that republish them.
-pub struct Counted {
+pub struct NodeMetrics {
     /// Writes the process's metrics for memory, CPU time and files.
-    pub process: fn(&mut Text),
+    pub process: fn(&mut MetricsWriter),
     /// Latency histograms of batches: until durable on this node's disk, and until applied.
-    pub disk: Published,
-    pub apply: Published,
+    pub disk_latency: SharedHistogram,
+    pub apply_latency: SharedHistogram,
     /// Round-trip times from the leader to each member, by node.
-    pub trips: Arc<[Buckets]>,
+    pub round_trips: Arc<[Buckets]>,
     /// The traffic with each member, by node.
     pub traffic: Arc<[Traffic]>,
     /// How long this node's checkpoints have taken.
@@ -149,13 +152,13 @@ pub struct Counted {
     pub totals: Box<dyn Fn() -> Totals + Send + Sync>,
 }
 
-impl Debug for Counted {
+impl Debug for NodeMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Counted").finish_non_exhaustive()
     }
 }
 
-/// Counters summed over all lanes and peer links.
+/// Counters summed over all edges and peer links.
 #[derive(Default)]
 pub struct Totals {
     pub writes_pending: u64,
@@ -168,30 +171,30 @@ pub struct Totals {
 quorate_observe::counters!(
     /// The traffic with one other member.
     Traffic {
-        /// 1 while the link to it is up.
+        /// 1 while the link to the member is up.
         is_up: Gauge,
         /// The monotonic time in nanoseconds at which the link came up.
         up_since: Gauge,
-        /// Bytes from it.
+        /// Bytes received from the member.
         bytes_in: Total,
-        /// Bytes to it.
+        /// Bytes sent to the member.
         bytes_out: Total,
-        /// Times that the link to it was lost.
+        /// The number of times that the link to the member was lost.
         links_lost: Total,
     }
 );
 
-/// A response of the admin door.
+/// A page served on the admin port.
 #[derive(Default)]
 pub struct Page {
     /// MIME type.
-    pub kind: &'static str,
+    pub content_type: &'static str,
     pub body: String,
 }
 
 pub struct Worker {
     /// The name of the worker's thread.
     pub name: &'static str,
-    /// Waits for a job, runs it, and returns the lane to wake.
+    /// Waits for a job, runs it, and returns the index of the edge to wake.
     pub work: Box<dyn FnMut() -> u8 + Send>,
 }

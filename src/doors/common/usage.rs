@@ -1,22 +1,22 @@
-//! The memory that a client makes its node hold.
+//! Accounts for the memory that a node holds on behalf of a client.
 
 use std::ops::{Add, Sub};
 
-/// Bytes by holder. Buffers count with their capacity, and entries of tables with an estimate.
+/// Memory use in bytes, by category. Buffers are counted by capacity, and table entries by an estimate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Requests that are incomplete, or that wait for their turn or their result.
+    /// Requests that are partly received, queued, or waiting for their result.
     pub requests: usize,
     /// Responses that are being built, or that the client has not read.
     pub responses: usize,
     pub watches: usize,
     /// Queries that wait for a change.
-    pub parked: usize,
+    pub blocking_queries: usize,
 }
 
 impl Usage {
     pub fn total(&self) -> usize {
-        self.requests + self.responses + self.watches + self.parked
+        self.requests + self.responses + self.watches + self.blocking_queries
     }
 }
 
@@ -28,7 +28,7 @@ impl Add for Usage {
             requests: self.requests + other.requests,
             responses: self.responses + other.responses,
             watches: self.watches + other.watches,
-            parked: self.parked + other.parked,
+            blocking_queries: self.blocking_queries + other.blocking_queries,
         }
     }
 }
@@ -41,7 +41,7 @@ impl Sub for Usage {
             requests: self.requests - other.requests,
             responses: self.responses - other.responses,
             watches: self.watches - other.watches,
-            parked: self.parked - other.parked,
+            blocking_queries: self.blocking_queries - other.blocking_queries,
         }
     }
 }

@@ -1,25 +1,25 @@
-//! One connection's share of the pending reads.
+//! Limits the pending reads of one connection.
 //!
-//! A read of a few bytes can have a reply of a megabyte, and apply answers reads in order. A connection may therefore have only as
-//! many pending reads as fit a window of bytes, judging by its recent replies.
+//! A read of a few bytes can have a reply of a megabyte, and the apply stage serves reads in order. A connection may therefore
+//! have only as many pending reads as fit into a byte window, estimated from the size of its recent replies.
 
 /// The size assumed for the replies of a new connection.
-const FIRST_GUESS: u32 = 256 << 10;
+const INITIAL_REPLY_BYTES: u32 = 256 << 10;
 
-/// A byte of a query counts as this many bytes of a reply, so that one connection cannot use up the lane's `query_bytes`.
+/// A query byte counts as this many reply bytes, so that one connection cannot use up the edge's `query_bytes`.
 const QUERY_WEIGHT: u64 = 4;
 
 #[derive(Debug)]
 pub struct ReadWindow {
     reads: u32,
     query_bytes: u32,
-    /// A moving average.
+    /// The exponential moving average of the reply size.
     reply_bytes: u32,
 }
 
 impl Default for ReadWindow {
     fn default() -> ReadWindow {
-        ReadWindow { reads: 0, query_bytes: 0, reply_bytes: FIRST_GUESS }
+        ReadWindow { reads: 0, query_bytes: 0, reply_bytes: INITIAL_REPLY_BYTES }
     }
 }
 
@@ -33,7 +33,7 @@ impl ReadWindow {
         self.query_bytes += query_bytes as u32;
     }
 
-    pub fn on_answer(&mut self, query_bytes: usize, reply_bytes: usize) {
+    pub fn on_response(&mut self, query_bytes: usize, reply_bytes: usize) {
         self.reads -= 1;
         self.query_bytes -= query_bytes as u32;
         self.reply_bytes = self.reply_bytes - self.reply_bytes / 8 + (reply_bytes / 8) as u32;

@@ -3,96 +3,103 @@
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Check, Node, Service};
-use quorate_realms::catalog::rules::On;
-use quorate_realms::catalog::tables::{NAME_MAX, Place, key};
-use quorate_realms::catalog::topics::{Notice, Topic};
+use quorate_realms::catalog::rules::Resource;
+use quorate_realms::catalog::tables::{NAME_MAX, TableId, key};
+use quorate_realms::catalog::topics::{Notification, Topic};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
-use crate::definitions::{Definition, Registrant};
+use crate::definitions::{CheckDefinition, Registrant};
+use crate::error::{ApiError, decode_error};
 use crate::json::{put_list, put_text};
-use crate::lists::Source;
-use crate::ops::{Ops, Plan, WriteResult, respond_true};
+use crate::lists::ListSource;
+use crate::ops::{Ops, WritePlan, WriteResult, respond_true};
 use crate::progress::{Progress, ReadResult, ready};
-use crate::records::{fields, put_instance, put_node, put_service};
-use crate::refusal::{Refused, decode_error};
+use crate::records::{parse_fields, put_instance, put_node, put_service};
 use crate::reply::Reply;
 use crate::request::Request;
-use crate::shapes::{self, decode};
-use crate::{coordinates, rows};
+use crate::schema::{self, decode};
+use crate::{coordinates, filter_fields};
 
 pub fn datacenters(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     put_list(
         &mut reply.body,
-        [context.datacenter()].into_iter().chain(context.config.datacenters.others()),
+        [context.datacenter()].into_iter().chain(context.config.datacenters.remote_names()),
         put_text,
     );
     Ok(Progress::Done)
 }
 
 /// Whether the node matches every `node-meta=NAME:VALUE` parameter.
-pub fn has_meta(request: &Request, node: &Node<'_>) -> bool {
-    if !request.has("node-meta") {
+pub fn matches_node_meta(request: &Request, node: &Node<'_>) -> bool {
+    if !request.has_param("node-meta") {
         return true;
     }
-    let body = fields(node.body);
-    request.all("node-meta").all(|pair| {
+    let body = parse_fields(node.body);
+    request.param_values("node-meta").all(|pair| {
         let (name, value) = pair.split_once(':').unwrap_or((&pair, ""));
         body["Meta"][name].as_str() == Some(value)
     })
 }
 
-fn tags(service: &Service<'_>) -> Vec<String> {
+fn parse_tags(service: &Service<'_>) -> Vec<String> {
     serde_json::from_str(service.tags).unwrap_or_default()
 }
 
-/// The tags as queries compare them.
+/// Returns the tags in lower case, because queries match them case-insensitively.
 pub fn lowercase_tags(service: &Service<'_>) -> std::collections::BTreeSet<String> {
-    tags(service).iter().map(|tag| tag.to_ascii_lowercase()).collect()
+    parse_tags(service).iter().map(|tag| tag.to_ascii_lowercase()).collect()
 }
 
 /// Whether the service matches every `tag=NAME` parameter.
-pub fn has_tags(request: &Request, service: &Service<'_>) -> bool {
-    if !request.has("tag") {
+pub fn matches_tags(request: &Request, service: &Service<'_>) -> bool {
+    if !request.has_param("tag") {
         return true;
     }
     let tags = lowercase_tags(service);
-    request.all("tag").filter(|tag| !tag.is_empty()).all(|tag| tags.contains(&tag.to_ascii_lowercase()))
+    request
+        .param_values("tag")
+        .filter(|tag| !tag.is_empty())
+        .all(|tag| tags.contains(&tag.to_ascii_lowercase()))
 }
 
 pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(reply.block_on(request, state.changed(Topic::Nodes), &[Notice::Topic(Topic::Nodes as u8)]));
-    let source = Source::named(state, Place::Nodes, &[]);
-    ready!(coordinates::sort(request, context, state, &source, reply));
-    reply.list(request, rows::NODE, &source, |rows, _, record| {
+    ready!(reply.block_on(
+        request,
+        state.topic_index(Topic::Nodes),
+        &[Notification::Topic(Topic::Nodes as u8)]
+    ));
+    let source = ListSource::by_names(state, TableId::Nodes, &[]);
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    reply.list(request, filter_fields::NODE, &source, |rows, _, record| {
         let node = Node::open(record)
-            .filter(|node| has_meta(request, node) && context.can_read(On::Node, node.name));
+            .filter(|node| matches_node_meta(request, node) && context.can_read(Resource::Node, node.name));
         node.iter().for_each(|node| rows.add(|out| put_node(out, node)));
     })
 }
 
 pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let mut notices = vec![Notice::Topic(Topic::Services as u8)];
-    let mut index = state.changed(Topic::Services);
+    let mut notifications = vec![Notification::Topic(Topic::Services as u8)];
+    let mut index = state.topic_index(Topic::Services);
     let is_filtered = request.param("filter").is_some_and(|text| !text.is_empty());
-    if request.has("node-meta") || is_filtered {
-        notices.push(Notice::Topic(Topic::Nodes as u8));
-        index = index.max(state.changed(Topic::Nodes));
+    if request.has_param("node-meta") || is_filtered {
+        notifications.push(Notification::Topic(Topic::Nodes as u8));
+        index = index.max(state.topic_index(Topic::Nodes));
     }
-    ready!(reply.block_on(request, index, &notices));
-    let source = Source::named(state, Place::Instances, &[]);
-    reply.list_within(request, rows::INSTANCE, &source, (b"{", b"}"), |rows, place, _| {
-        let instance = state.instance(place).filter(|(node, _)| has_meta(request, node));
+    ready!(reply.block_on(request, index, &notifications));
+    let source = ListSource::by_names(state, TableId::Instances, &[]);
+    reply.list_enclosed(request, filter_fields::INSTANCE, &source, (b"{", b"}"), |rows, row_key, _| {
+        let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
         if let Some((node, service)) =
-            instance.filter(|(_, service)| context.can_read(On::Service, service.name))
+            instance.filter(|(_, service)| context.can_read(Resource::Service, service.name))
             // A filter can test the node's fields, so it would reveal those of nodes that the caller may not read.
-            && (!is_filtered || context.can_read(On::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
+            && (!is_filtered || context.can_read(Resource::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
         {
-            rows.tags.entry(service.name.into()).or_default().extend(tags(&service));
+            rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
         }
         // At the last instance of a service, write one row with the tags of all its instances.
-        let name = &place[..place.iter().position(|byte| *byte == 0).map_or(0, |at| at + 1)];
-        let next = state.table(Place::Instances).first_from(&[place, &[0]].concat());
+        let name = &row_key[..row_key.iter().position(|byte| *byte == 0).map_or(0, |offset| offset + 1)];
+        let next = state.table(TableId::Instances).first_from(&[row_key, &[0]].concat());
         if next.is_none_or(|(next, _)| !next.starts_with(name)) {
             for (name, tags) in std::mem::take(rows.tags) {
                 rows.add_summary(&name, |out| put_list(out, &tags, |out, tag| put_text(out, tag)));
@@ -102,14 +109,14 @@ pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: 
 }
 
 pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let name = request.name("Missing service name")?;
-    ready!(reply.block_on(request, state.service_changed(name), &[Notice::Service(&key(&[name]))]));
-    let source = Source::named(state, Place::Instances, &[name]);
-    ready!(coordinates::sort(request, context, state, &source, reply));
-    reply.list(request, rows::INSTANCE, &source, |rows, place, _| {
-        if let Some((node, service)) = state.instance(place)
-            && has_meta(request, &node)
-            && has_tags(request, &service)
+    let name = request.required_name("Missing service name")?;
+    ready!(reply.block_on(request, state.service_index(name), &[Notification::Service(&key(&[name]))]));
+    let source = ListSource::by_names(state, TableId::Instances, &[name]);
+    ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
+    reply.list(request, filter_fields::INSTANCE, &source, |rows, row_key, _| {
+        if let Some((node, service)) = state.instance(row_key)
+            && matches_node_meta(request, &node)
+            && matches_tags(request, &service)
             && context.can_read_instance(node.name, service.name)
         {
             rows.add(|out| put_instance(out, &node, &service));
@@ -123,12 +130,13 @@ fn find_node<'a>(
     context: &Context<'_>,
     state: &'a State,
     reply: &mut Reply,
-) -> Result<(Progress, Option<Node<'a>>), Refused> {
-    let name = request.name("Missing node name")?;
+) -> Result<(Progress, Option<Node<'a>>), ApiError> {
+    let name = request.required_name("Missing node name")?;
     let node = state.node(name).or_else(|| state.node_by_id(name));
-    let known = node.map_or(name, |node| node.name);
-    let progress = reply.block_on(request, state.node_changed(known), &[Notice::Node(&key(&[known]))]);
-    Ok((progress, node.filter(|node| context.can_read(On::Node, node.name))))
+    let stored_name = node.map_or(name, |node| node.name);
+    let progress =
+        reply.block_on(request, state.node_index(stored_name), &[Notification::Node(&key(&[stored_name]))]);
+    Ok((progress, node.filter(|node| context.can_read(Resource::Node, node.name))))
 }
 
 pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
@@ -141,9 +149,10 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     let mut head = b"{\"Node\":".to_vec();
     put_node(&mut head, &node);
     head.extend_from_slice(b",\"Services\":{");
-    let source = Source::named(state, Place::Services, &[node.name]);
-    reply.list_within(request, rows::SERVICE, &source, (&head, b"}}"), |rows, _, record| {
-        let service = Service::open(record).filter(|service| context.can_read(On::Service, service.name));
+    let source = ListSource::by_names(state, TableId::Services, &[node.name]);
+    reply.list_enclosed(request, filter_fields::SERVICE, &source, (&head, b"}}"), |rows, _, record| {
+        let service =
+            Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
         service.iter().for_each(|service| rows.add_named(service.id, |out| put_service(out, service)));
     })
 }
@@ -162,17 +171,18 @@ pub fn node_services(
     };
     let mut head = b"{\"Node\":".to_vec();
     put_node(&mut head, &node);
-    let has_any = state.services_of(node.name).next().is_some();
-    head.extend_from_slice(if has_any { b",\"Services\":[" } else { b",\"Services\":null" });
-    let source = Source::named(state, Place::Services, &[node.name]);
-    let tail: &[u8] = if has_any { b"]}" } else { b"}" };
-    reply.list_within(request, rows::SERVICE, &source, (&head, tail), |rows, _, record| {
-        let service = Service::open(record).filter(|service| context.can_read(On::Service, service.name));
+    let has_services = state.node_services(node.name).next().is_some();
+    head.extend_from_slice(if has_services { b",\"Services\":[" } else { b",\"Services\":null" });
+    let source = ListSource::by_names(state, TableId::Services, &[node.name]);
+    let tail: &[u8] = if has_services { b"]}" } else { b"}" };
+    reply.list_enclosed(request, filter_fields::SERVICE, &source, (&head, tail), |rows, _, record| {
+        let service =
+            Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
         service.iter().for_each(|service| rows.add(|out| put_service(out, service)));
     })
 }
 
-/// The limits of a service. A query parses and matches hundreds of them in one turn.
+/// Size limits for one service. A query parses and matches hundreds of services in one turn.
 const TAGS_MAX: usize = 512;
 const SERVICE_MAX: usize = 64 << 10;
 
@@ -186,19 +196,19 @@ pub struct ServiceParts<'a> {
 
 impl<'a> ServiceParts<'a> {
     /// `name` is the JSON field that holds the service's name.
-    pub fn read(object: &'a Map<String, Value>, name: &str) -> Result<ServiceParts<'a>, Refused> {
-        let name = shapes::text(object, name).map_err(decode_error)?;
-        let id = shapes::text(object, "ID").map_err(decode_error)?;
-        let (all, mut tags) =
-            (shapes::texts(object, "Tags").map_err(decode_error)?.unwrap_or_default(), Vec::new());
-        let count = all.len();
-        put_list(&mut tags, all, put_text);
-        let body = shapes::body(shapes::SERVICE, object).map_err(decode_error)?;
+    pub fn parse(object: &'a Map<String, Value>, name: &str) -> Result<ServiceParts<'a>, ApiError> {
+        let name = schema::text(object, name).map_err(decode_error)?;
+        let id = schema::text(object, "ID").map_err(decode_error)?;
+        let (tag_list, mut tags) =
+            (schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default(), Vec::new());
+        let count = tag_list.len();
+        put_list(&mut tags, tag_list, put_text);
+        let body = schema::normalize(schema::SERVICE, object).map_err(decode_error)?;
         if name.len().max(id.len()) > NAME_MAX || count > TAGS_MAX || tags.len() + body.len() > SERVICE_MAX {
             let text = format!(
                 "a service has at most {TAGS_MAX} tags, {NAME_MAX} bytes in its name or id, and {SERVICE_MAX} bytes in its other fields"
             );
-            return Err(Refused::new(413, text));
+            return Err(ApiError::new(413, text));
         }
         let tags = String::from_utf8(tags).expect("JSON is text");
         Ok(ServiceParts { id: if id.is_empty() { name } else { id }, name, tags, body })
@@ -211,38 +221,38 @@ impl<'a> ServiceParts<'a> {
 
 pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
-    if shapes::get(&object, "SkipNodeUpdate") == true {
-        return Ok(Plan::NeedsState);
+    if schema::get(&object, "SkipNodeUpdate") == true {
+        return Ok(WritePlan::NeedsState);
     }
     put_registration(object, context.datacenter(), context.registrant(request), ops)?;
-    Ok(Plan::Commit(respond_true))
+    Ok(WritePlan::Commit(respond_true))
 }
 
 /// Handles `SkipNodeUpdate`, which keeps a known node as it is, but creates an unknown one.
-pub fn register_without_node(
+pub fn register_skipping_node_update(
     request: &Request,
     context: &Context<'_>,
     state: &State,
     ops: &mut Ops,
 ) -> WriteResult {
     let object = decode(&request.body)?;
-    if shapes::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
-        put_node_of(Verb::Cas, &mut object.clone(), context.datacenter(), ops)?;
+    if schema::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
+        push_node_op(Verb::Cas, &mut object.clone(), context.datacenter(), ops)?;
     }
     put_registration(object, context.datacenter(), context.registrant(request), ops)?;
-    Ok(Plan::Commit(respond_true))
+    Ok(WritePlan::Commit(respond_true))
 }
 
-fn put_node_of(
+fn push_node_op(
     verb: Verb,
     object: &mut Map<String, Value>,
     datacenter: &str,
     ops: &mut Ops,
-) -> Result<(), Refused> {
+) -> Result<(), ApiError> {
     object.entry("Datacenter").or_insert(datacenter.into());
-    object.insert("Meta".into(), shapes::get(object, "NodeMeta").clone());
-    let text = |name| shapes::text(object, name).map_err(decode_error);
-    let body = shapes::node_body(object).map_err(decode_error)?;
+    object.insert("Meta".into(), schema::get(object, "NodeMeta").clone());
+    let text = |name| schema::text(object, name).map_err(decode_error);
+    let body = schema::node_body(object).map_err(decode_error)?;
     let node = Node {
         name: text("Node")?,
         id: text("ID")?,
@@ -258,36 +268,36 @@ fn put_node_of(
 pub fn put_registration(
     mut object: Map<String, Value>,
     datacenter: &str,
-    by: Registrant,
+    registrant: Registrant,
     ops: &mut Ops,
-) -> Result<(), Refused> {
-    let name = shapes::text(&object, "Node").map_err(decode_error)?.to_owned();
-    let address = shapes::text(&object, "Address").map_err(decode_error)?.to_owned();
-    let skips = shapes::get(&object, "SkipNodeUpdate").as_bool().unwrap_or(false);
-    let refused = |text: &'static str| Refused::new(500, text);
+) -> Result<(), ApiError> {
+    let name = schema::text(&object, "Node").map_err(decode_error)?.to_owned();
+    let address = schema::text(&object, "Address").map_err(decode_error)?.to_owned();
+    let skip_node_update = schema::get(&object, "SkipNodeUpdate").as_bool().unwrap_or(false);
+    let error = |text: &'static str| ApiError::new(500, text);
     if name.is_empty() {
-        return Err(refused("Must provide node"));
+        return Err(error("Must provide node"));
     }
-    if address.is_empty() && !skips {
-        return Err(refused("Must provide address if SkipNodeUpdate is not set"));
+    if address.is_empty() && !skip_node_update {
+        return Err(error("Must provide address if SkipNodeUpdate is not set"));
     }
-    if !skips {
-        put_node_of(Verb::Set, &mut object, datacenter, ops)?;
+    if !skip_node_update {
+        push_node_op(Verb::Set, &mut object, datacenter, ops)?;
     }
-    if let Value::Object(service) = shapes::get(&object, "Service") {
-        let parts = ServiceParts::read(service, "Service")?;
+    if let Value::Object(service) = schema::get(&object, "Service") {
+        let parts = ServiceParts::parse(service, "Service")?;
         if parts.name.is_empty() {
-            return Err(refused(match parts.id {
+            return Err(error(match parts.id {
                 "" => "Must provide service name (Service.Service)",
                 _ => "Must provide service name (Service.Service) when service ID is provided",
             }));
         }
         ops.push(&Op::Service(Verb::Set, &name, parts.record()));
     }
-    let many = shapes::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
-    for check in std::iter::once(shapes::get(&object, "Check")).chain(many) {
+    let check_list = schema::get(&object, "Checks").as_array().map_or(&[][..], Vec::as_slice);
+    for check in std::iter::once(schema::get(&object, "Check")).chain(check_list) {
         if let Value::Object(check) = check {
-            let parts = CheckParts::read(check, by)?;
+            let parts = CheckParts::parse(check, registrant)?;
             ops.push(&Op::Check(Verb::Set, &name, parts.record(check)?));
         }
     }
@@ -297,31 +307,31 @@ pub fn put_registration(
 /// The derived fields of a check record. The other fields are borrowed from the request's JSON object.
 pub struct CheckParts {
     body: String,
-    definition: Definition,
+    definition: CheckDefinition,
 }
 
 impl CheckParts {
-    pub fn read(object: &Map<String, Value>, by: Registrant) -> Result<CheckParts, Refused> {
-        let definition = Definition::of_catalog(object);
+    pub fn parse(object: &Map<String, Value>, registrant: Registrant) -> Result<CheckParts, ApiError> {
+        let definition = CheckDefinition::from_catalog_check(object);
         // Only the agent's routes check the permission to run a script.
-        let is_local = by.is_local && definition.kind != "script";
-        let definition = definition.registered_by(Registrant { is_local, ..by });
+        let is_local = registrant.is_local && definition.kind != "script";
+        let definition = definition.registered_by(Registrant { is_local, ..registrant });
         let mut object = object.clone();
-        if shapes::text(&object, "Type").is_ok_and(str::is_empty) {
+        if schema::text(&object, "Type").is_ok_and(str::is_empty) {
             object.insert("Type".into(), definition.kind.into());
         }
-        Ok(CheckParts { body: shapes::body(shapes::CHECK, &object).map_err(decode_error)?, definition })
+        Ok(CheckParts { body: schema::normalize(schema::CHECK, &object).map_err(decode_error)?, definition })
     }
 
-    pub fn record<'a>(&'a self, object: &'a Map<String, Value>) -> Result<Check<'a>, Refused> {
-        let text = |name| shapes::text(object, name).map_err(decode_error);
+    pub fn record<'a>(&'a self, object: &'a Map<String, Value>) -> Result<Check<'a>, ApiError> {
+        let text = |name| schema::text(object, name).map_err(decode_error);
         let (id, name, status) = (text("CheckID")?, text("Name")?, text("Status")?);
         Ok(Check {
             id: if id.is_empty() { name } else { id },
             status: if status.is_empty() { "critical" } else { status },
             service: text("ServiceID")?,
             output: text("Output")?,
-            grace: self.definition.grace,
+            deregister_after: self.definition.deregister_after,
             probe: &self.definition.probe,
             body: &self.body,
             ..Check::default()
@@ -331,15 +341,15 @@ impl CheckParts {
 
 pub fn deregister(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
-    let text = |name| shapes::text(&object, name).map_err(decode_error);
+    let text = |name| schema::text(&object, name).map_err(decode_error);
     let (node, service, check) = (text("Node")?, text("ServiceID")?, text("CheckID")?);
     if node.is_empty() {
-        return Err(Refused::new(500, "Must provide node"));
+        return Err(ApiError::new(500, "Must provide node"));
     }
     ops.push(&match (service, check) {
         ("", "") => Op::Node(Verb::Delete, Node { name: node, ..Node::default() }),
         ("", id) => Op::Check(Verb::Delete, node, Check { id, ..Check::default() }),
         (id, _) => Op::Service(Verb::Delete, node, Service { id, ..Service::default() }),
     });
-    Ok(Plan::Commit(respond_true))
+    Ok(WritePlan::Commit(respond_true))
 }

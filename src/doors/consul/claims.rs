@@ -1,21 +1,21 @@
-//! Verifies a JSON Web Token as an auth method prescribes, and matches binding rules against its claims.
+//! Verifies a JSON Web Token against an auth method's configuration, and matches binding rules against its claims.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::Nanos;
 use quorate_door::jwt::{ALGORITHMS, Token, public_key};
-use quorate_wire::filter::Shape::{Map as MapOf, Text, Texts};
+use quorate_wire::filter::FieldType::{Map as MapOf, StringList, Text};
 use quorate_wire::filter::{Fields, Filter};
 use serde_json::{Map, Value, json};
 
-use crate::identities::is_identity;
-use crate::shapes::{self, text, texts};
+use crate::identities::is_valid_identity;
+use crate::schema::{self, string_list, text};
 
 /// A login may try each key, so their number is limited.
 const KEYS_MAX: usize = 8;
 
-/// What a selector can refer to.
-const MAPPED: &Fields = &[("value", MapOf(&Text)), ("list", MapOf(&Texts))];
+/// The fields that a binding rule's selector can refer to.
+const SELECTOR_FIELDS: &Fields = &[("value", MapOf(&Text)), ("list", MapOf(&StringList))];
 
 /// The `Config` of an auth method of the type `jwt`.
 pub struct Verifier {
@@ -23,21 +23,22 @@ pub struct Verifier {
     algorithms: Vec<String>,
     issuer: String,
     audiences: Vec<String>,
-    /// Each claim with the name that it gets.
-    values: Map<String, Value>,
-    lists: Map<String, Value>,
-    /// In seconds: the assumed lifetime after and before the issue of a token that states none, and the tolerated clock skew.
+    /// Maps each claim to the name by which binding rules refer to it.
+    claim_mappings: Map<String, Value>,
+    list_claim_mappings: Map<String, Value>,
+    /// `ExpirationLeeway`, `NotBeforeLeeway` and `ClockSkewLeeway`, in seconds. The first two supply defaults for missing `exp`
+    /// and `nbf` claims.
     leeways: [f64; 3],
 }
 
-fn key_of(pem: &str) -> Option<Vec<u8>> {
+fn parse_public_key(pem: &str) -> Option<Vec<u8>> {
     let (_, rest) = pem.split_once("-----BEGIN PUBLIC KEY-----")?;
-    let digits: String = rest.split_once("-----END")?.0.split_whitespace().collect();
-    public_key(&STANDARD.decode(digits).ok()?)
+    let base64_text: String = rest.split_once("-----END")?.0.split_whitespace().collect();
+    public_key(&STANDARD.decode(base64_text).ok()?)
 }
 
 /// Formats a claim that is a string, a number or a boolean.
-fn scalar(claim: &Value) -> Option<String> {
+fn format_scalar(claim: &Value) -> Option<String> {
     claim
         .as_str()
         .map(Into::into)
@@ -46,29 +47,32 @@ fn scalar(claim: &Value) -> Option<String> {
 
 impl Verifier {
     pub fn new(method: &Map<String, Value>) -> Result<Verifier, String> {
-        let config = shapes::get(method, "Config").as_object().ok_or("Config is missing")?;
+        let config = schema::get(method, "Config").as_object().ok_or("Config is missing")?;
         let list = |name| {
-            texts(config, name).map(|all| all.into_iter().flatten().map(str::to_owned).collect::<Vec<_>>())
+            string_list(config, name)
+                .map(|items| items.into_iter().flatten().map(str::to_owned).collect::<Vec<_>>())
         };
         if !text(config, "JWKSURL")?.is_empty() || !text(config, "OIDCDiscoveryURL")?.is_empty() {
             return Err("this server does not fetch keys; put them into JWTValidationPubKeys".into());
         }
-        let keys: Option<Vec<_>> = list("JWTValidationPubKeys")?.iter().map(|pem| key_of(pem)).collect();
+        let keys: Option<Vec<_>> =
+            list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
         let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
         let keys = keys.ok_or(format!(
             "JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"
         ))?;
         let algorithms =
-            Some(list("JWTSupportedAlgs")?).filter(|all| !all.is_empty()).unwrap_or(vec!["RS256".into()]);
-        if let Some(name) = algorithms.iter().find(|name| !ALGORITHMS.iter().any(|(known, _)| known == name))
+            Some(list("JWTSupportedAlgs")?).filter(|items| !items.is_empty()).unwrap_or(vec!["RS256".into()]);
+        if let Some(name) =
+            algorithms.iter().find(|name| !ALGORITHMS.iter().any(|(supported, _)| supported == name))
         {
             return Err(format!("Invalid supported algorithm: {name}"));
         }
-        let mappings = |name| shapes::get(config, name).as_object().cloned().unwrap_or_default();
-        let leeway = |name, usual| match shapes::get(config, name) {
-            value if scalar(value).is_some_and(|text| text.starts_with('-')) => Ok(0.0),
-            value => match shapes::nanos(value).ok_or(format!("{name} is not a duration"))? {
-                Nanos(0) => Ok::<_, String>(usual),
+        let mappings = |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
+        let leeway = |name, default| match schema::get(config, name) {
+            value if format_scalar(value).is_some_and(|text| text.starts_with('-')) => Ok(0.0),
+            value => match schema::parse_duration(value).ok_or(format!("{name} is not a duration"))? {
+                Nanos(0) => Ok::<_, String>(default),
                 Nanos(nanos) => Ok(nanos as f64 / 1e9),
             },
         };
@@ -77,8 +81,8 @@ impl Verifier {
             algorithms,
             issuer: text(config, "BoundIssuer")?.into(),
             audiences: list("BoundAudiences")?,
-            values: mappings("ClaimMappings"),
-            lists: mappings("ListClaimMappings"),
+            claim_mappings: mappings("ClaimMappings"),
+            list_claim_mappings: mappings("ListClaimMappings"),
             leeways: [
                 leeway("ExpirationLeeway", 150.0)?,
                 leeway("NotBeforeLeeway", 150.0)?,
@@ -96,108 +100,118 @@ impl Verifier {
             return Err("no known key successfully validated the token signature".into());
         }
         self.validate(&token.claims, now_ms as f64 / 1000.0)
-            .map_err(|why| format!("error validating claims: {why}"))?;
-        self.map(&token.claims)
+            .map_err(|error| format!("error validating claims: {error}"))?;
+        self.map_claims(&token.claims)
     }
 
     fn validate(&self, claims: &Value, now: f64) -> Result<(), &'static str> {
-        let [issued, from, until] =
-            ["iat", "nbf", "exp"].map(|name| claims[name].as_f64().filter(|at| *at != 0.0));
-        let [after, before, skew] = self.leeways;
-        let latest = issued.into_iter().chain(from).reduce(f64::max);
-        let until = until
-            .or(latest.map(|at| at + after))
+        let [issued_at, not_before, expires_at] =
+            ["iat", "nbf", "exp"].map(|name| claims[name].as_f64().filter(|time| *time != 0.0));
+        let [expiry_leeway, not_before_leeway, skew] = self.leeways;
+        let latest = issued_at.into_iter().chain(not_before).reduce(f64::max);
+        let expires_at = expires_at
+            .or(latest.map(|time| time + expiry_leeway))
             .ok_or("no issue time, notbefore, or expiration time encoded in token")?;
-        let from = from.or(issued).unwrap_or(until - before);
+        let not_before = not_before.or(issued_at).unwrap_or(expires_at - not_before_leeway);
         let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
         let mut audiences = audiences.iter().filter_map(Value::as_str).peekable();
-        // A token for an audience is valid only where that audience is expected.
-        let is_for_all = self.audiences.is_empty() && audiences.peek().is_none();
+        // A token with an `aud` claim is valid only if the claim matches a bound audience.
+        let has_no_audience = self.audiences.is_empty() && audiences.peek().is_none();
         match () {
             () if !self.issuer.is_empty() && claims["iss"] != self.issuer => {
                 Err("invalid issuer claim (iss)")
             }
-            () if now + skew < from.max(issued.unwrap_or(0.0)) => Err("token not valid yet (nbf)"),
-            () if now - skew > until => Err("token is expired (exp)"),
-            () if is_for_all || audiences.any(|one| self.audiences.iter().any(|bound| bound == one)) => {
+            () if now + skew < not_before.max(issued_at.unwrap_or(0.0)) => Err("token not valid yet (nbf)"),
+            () if now - skew > expires_at => Err("token is expired (exp)"),
+            () if has_no_audience
+                || audiences.any(|audience| self.audiences.iter().any(|expected| expected == audience)) =>
+            {
                 Ok(())
             }
             () => Err("aud claim does not match any bound audience"),
         }
     }
 
-    /// A claim is named by its key or by a JSON pointer. A missing one is empty.
-    fn map(&self, claims: &Value) -> Result<Value, String> {
+    /// Applies the claim mappings. A mapping selects a claim by key or by JSON pointer. A missing claim maps to an empty value.
+    fn map_claims(&self, claims: &Value) -> Result<Value, String> {
         let find = |name: &str| {
             if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }
-                .filter(|found| !found.is_null())
+                .filter(|claim| !claim.is_null())
         };
-        let wrong = |name: &str| format!("error converting claim '{name}' to string");
+        let conversion_error = |name: &str| format!("error converting claim '{name}' to string");
         let mut mapped = json!({"value": {}, "list": {}});
-        for (name, to) in &self.values {
-            let value = find(name).map_or(Some(String::new()), scalar).ok_or_else(|| wrong(name))?;
-            mapped["value"][to.as_str().unwrap_or_default()] = value.into();
+        for (name, target) in &self.claim_mappings {
+            let value = find(name)
+                .map_or(Some(String::new()), format_scalar)
+                .ok_or_else(|| conversion_error(name))?;
+            mapped["value"][target.as_str().unwrap_or_default()] = value.into();
         }
-        for (name, to) in &self.lists {
-            let all = find(name)
-                .map_or(&[][..], |found| found.as_array().map_or(std::slice::from_ref(found), Vec::as_slice));
-            let all: Vec<String> =
-                all.iter().map(scalar).collect::<Option<_>>().ok_or_else(|| wrong(name))?;
-            mapped["list"][to.as_str().unwrap_or_default()] = all.into();
+        for (name, target) in &self.list_claim_mappings {
+            let items = find(name)
+                .map_or(&[][..], |claim| claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice));
+            let items: Vec<String> = items
+                .iter()
+                .map(format_scalar)
+                .collect::<Option<_>>()
+                .ok_or_else(|| conversion_error(name))?;
+            mapped["list"][target.as_str().unwrap_or_default()] = items.into();
         }
         Ok(mapped)
     }
 }
 
-/// A binding rule.
-pub struct Binding<'a> {
+/// A rule that grants a role, a service identity or a node identity to logins whose claims match its selector.
+pub struct BindingRule<'a> {
     selector: Option<Filter>,
     /// `service`, `node` or `role`.
     pub kind: &'a str,
     name: &'a str,
 }
 
-impl<'a> Binding<'a> {
-    pub fn new(rule: &'a Map<String, Value>) -> Result<Binding<'a>, String> {
+impl<'a> BindingRule<'a> {
+    pub fn new(rule: &'a Map<String, Value>) -> Result<BindingRule<'a>, String> {
         let (selector, kind, name) =
             (text(rule, "Selector")?, text(rule, "BindType")?, text(rule, "BindName")?);
-        let selector = (!selector.is_empty()).then(|| Filter::new(selector, MAPPED)).transpose();
-        let selector = selector.map_err(|why| format!("Selector is invalid: {why}"))?;
+        let selector = (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
+        let selector = selector.map_err(|error| format!("Selector is invalid: {error}"))?;
         match kind {
             _ if name.is_empty() => Err("no BindName is set".into()),
-            "service" | "node" | "role" => Ok(Binding { selector, kind, name }),
+            "service" | "node" | "role" => Ok(BindingRule { selector, kind, name }),
             other => Err(format!("unknown BindType {other:?}")),
         }
     }
 
-    /// Checks that the name refers only to claims that the method maps.
-    pub fn check(&self, verifier: &Verifier) -> Result<(), String> {
-        let values: Map<_, _> =
-            verifier.values.values().filter_map(|to| Some((to.as_str()?.into(), "fake".into()))).collect();
-        self.name(&json!({ "value": values })).map(drop)
+    /// Checks that `BindName` refers only to claims that the auth method maps.
+    pub fn validate(&self, verifier: &Verifier) -> Result<(), String> {
+        let values: Map<_, _> = verifier
+            .claim_mappings
+            .values()
+            .filter_map(|target| Some((target.as_str()?.into(), "fake".into())))
+            .collect();
+        self.render_name(&json!({ "value": values })).map(drop)
     }
 
-    pub fn selects(&self, mapped: &Value) -> bool {
-        self.selector.as_ref().is_none_or(|selector| selector.fits(mapped))
+    pub fn matches(&self, mapped: &Value) -> bool {
+        self.selector.as_ref().is_none_or(|selector| selector.matches(mapped))
     }
 
-    /// Fills in each `${value.NAME}`, in lower case as in Consul.
-    pub fn name(&self, mapped: &Value) -> Result<String, String> {
+    /// Expands each `${value.NAME}` in `BindName`. As in Consul, the values are converted to lower case.
+    pub fn render_name(&self, mapped: &Value) -> Result<String, String> {
         let mut parts = self.name.split("${");
         let mut name = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            let filled = part.split_once('}').and_then(|(variable, rest)| {
+            let substitution = part.split_once('}').and_then(|(variable, rest)| {
                 Some((mapped["value"].get(variable.trim().strip_prefix("value.")?)?.as_str()?, rest))
             });
-            let (value, rest) =
-                filled.ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
+            let (value, rest) = substitution
+                .ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
             name.extend([&value.to_ascii_lowercase(), rest]);
             if name.len() > 256 {
                 break;
             }
         }
         let is_valid =
-            is_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() });
+            is_valid_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() });
         if is_valid {
             Ok(name)
         } else {

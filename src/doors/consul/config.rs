@@ -1,4 +1,4 @@
-//! The configuration of the door, and the state that all lanes of a node share.
+//! The configuration of the door, and the state that all edges of a node share.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -6,15 +6,15 @@ use std::str::FromStr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use quorate_door::probe::{Net, Probe};
-use quorate_door::{Addresses, Counted};
+use quorate_door::probe::{Cidr, Probe};
+use quorate_door::{ConnectionCounts, NodeMetrics};
 use serde_json::{Map, Value};
 
 use crate::datacenters::Datacenters;
-use crate::inbox::Inbox;
+use crate::inbox::ProbeInbox;
 use crate::secrets::Secrets;
 
-/// The Consul release that this door imitates.
+/// The Consul release that this door is compatible with.
 pub const VERSION: &str = "1.14.11";
 
 #[derive(Clone, Debug, Default)]
@@ -25,75 +25,75 @@ pub struct Config {
     pub node_id: Option<String>,
     pub node_meta: Map<String, Value>,
     pub datacenters: Datacenters,
-    /// The port of this server's DNS door, or 0. Agents ask for it.
+    /// The port of this server's DNS door, or 0. It is advertised to client agents.
     pub dns_port: u16,
     /// Seeds the generator of ids. Each process has a different seed.
     pub seed: u64,
-    pub guard: Guard,
+    pub acl_mode: AclMode,
     /// The reset index that permits another ACL bootstrap, or 0.
-    pub reset: u64,
+    pub bootstrap_reset_index: u64,
     /// The file with the secret of the initial management token.
-    pub management: Option<PathBuf>,
+    pub management_token_file: Option<PathBuf>,
     pub secrets: Secrets,
     /// The address that the door listens on, unless it is a wildcard.
     pub address: Option<IpAddr>,
-    /// All hosts other than the servers share one catalog node.
-    pub hosts_are_one: bool,
-    /// Checks may run programs.
-    pub scripts: bool,
+    /// Whether all hosts other than the servers share one catalog node.
+    pub single_host_node: bool,
+    /// Whether script checks are allowed.
+    pub enable_scripts: bool,
     /// Without ACLs, callers on this host need no token to register checks of its loopback.
     pub loopback_checks: bool,
     /// The networks that remotely registered checks may probe. Empty adds no restriction.
-    pub nets: Arc<[Net]>,
+    pub probe_networks: Arc<[Cidr]>,
     /// Probe results that the `Maintainer` has not processed yet.
-    pub found: Arc<Inbox>,
+    pub probe_results: Arc<ProbeInbox>,
     /// Set when a client requests that this server leave.
-    pub leaves: Arc<AtomicBool>,
-    pub metrics: Arc<OnceLock<Arc<Counted>>>,
+    pub leave_requested: Arc<AtomicBool>,
+    pub metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
     /// The maximum number of connections from one address. 0 means unlimited.
     pub per_address_max: u32,
-    pub addresses: Arc<Addresses>,
-    /// Access to the process. Without it, no probes run and the server cannot leave.
-    pub world: Option<World>,
+    pub connection_counts: Arc<ConnectionCounts>,
+    /// If `None`, no probes run and the server cannot leave.
+    pub hooks: Option<ProcessHooks>,
 }
 
-/// The functions through which the door reaches the process, since it does no I/O itself.
+/// Callbacks for I/O and process control, which the door cannot perform itself.
 #[derive(Clone, Copy, Debug)]
-pub struct World {
+pub struct ProcessHooks {
     pub stop: fn(),
     pub reload: fn(),
     pub probe: fn(Probe),
     pub wall_ms: fn() -> u64,
-    pub read: fn(&Path) -> Result<Vec<u8>, String>,
+    pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
 }
 
 /// Whether ACLs are enabled, and the default policy if no rule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
-pub enum Guard {
+pub enum AclMode {
     #[default]
     Off,
     Deny,
     Allow,
 }
 
-impl FromStr for Guard {
+impl FromStr for AclMode {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Guard, String> {
+    fn from_str(text: &str) -> Result<AclMode, String> {
         match text {
-            "off" => Ok(Guard::Off),
-            "deny" => Ok(Guard::Deny),
-            "allow" => Ok(Guard::Allow),
+            "off" => Ok(AclMode::Off),
+            "deny" => Ok(AclMode::Deny),
+            "allow" => Ok(AclMode::Allow),
             other => Err(format!("{other:?} is neither off, deny nor allow")),
         }
     }
 }
 
-impl TryFrom<String> for Guard {
+impl TryFrom<String> for AclMode {
     type Error = String;
 
-    fn try_from(text: String) -> Result<Guard, String> {
+    fn try_from(text: String) -> Result<AclMode, String> {
         text.parse()
     }
 }

@@ -1,57 +1,68 @@
-//! The context of a handler: the node's configuration and standing, and the caller's permissions.
+//! The context of a handler: the node's configuration, its cluster view, and the caller's permissions.
 
-use quorate_door::Standing;
-use quorate_realms::catalog::grants::Kind;
-use quorate_realms::catalog::rights::{ANONYMOUS, By, Rights};
-use quorate_realms::catalog::rules::{Access, On};
-use quorate_realms::catalog::{NO_TOKEN, State};
+use quorate_door::ClusterView;
+use quorate_realms::catalog::acl::AclKind;
+use quorate_realms::catalog::permissions::{ANONYMOUS, Authorizer, Caller};
+use quorate_realms::catalog::rules::{Access, Resource};
+use quorate_realms::catalog::{ACL_NOT_FOUND, State};
 
-use crate::config::{Config, Guard};
-use crate::refusal::Refused;
+use crate::config::{AclMode, Config};
+use crate::error::ApiError;
 
 /// A handler's view of the node and of the caller's permissions.
 pub struct Context<'a> {
     pub config: &'a Config,
-    pub standing: &'a Standing,
+    pub cluster_view: &'a ClusterView,
     /// The caller's token. `None` if ACLs are off or the node itself is acting.
-    pub by: Option<By>,
-    pub rights: Rights<'a>,
+    pub caller: Option<Caller>,
+    pub authorizer: Authorizer<'a>,
 }
 
 impl<'a> Context<'a> {
     /// A context for the node itself, which has all permissions.
-    pub fn new(config: &'a Config, standing: &'a Standing) -> Context<'a> {
-        Context { config, standing, by: None, rights: Rights::default() }
+    pub fn new(config: &'a Config, cluster_view: &'a ClusterView) -> Context<'a> {
+        Context { config, cluster_view, caller: None, authorizer: Authorizer::default() }
     }
 
     /// Restricts the context to a token's permissions. An empty secret selects the anonymous token.
-    pub fn by(self, token: &str, state: &'a State) -> Result<Context<'a>, Refused> {
-        let is_open = match self.config.guard {
-            Guard::Off => return Ok(self),
-            guard => guard == Guard::Allow,
+    pub fn with_token(self, token: &str, state: &'a State) -> Result<Context<'a>, ApiError> {
+        let default_allow = match self.config.acl_mode {
+            AclMode::Off => return Ok(self),
+            acl_mode => acl_mode == AclMode::Allow,
         };
-        let id = if token.is_empty() { Some(ANONYMOUS) } else { state.grant_named(Kind::Token, token) };
-        let by = Some(By { token: id.ok_or(Refused::new(403, NO_TOKEN))?, is_open });
-        Ok(Context { by, rights: state.rights(by).map_err(|why| Refused::new(403, why))?, ..self })
+        let id =
+            if token.is_empty() { Some(ANONYMOUS) } else { state.grant_id_by_name(AclKind::Token, token) };
+        let caller = Some(Caller { token: id.ok_or(ApiError::new(403, ACL_NOT_FOUND))?, default_allow });
+        Ok(Context {
+            caller,
+            authorizer: state.authorizer(caller).map_err(|error| ApiError::new(403, error))?,
+            ..self
+        })
     }
 
     /// Whether the caller may read the named resource. A denial is recorded, so that the response can report hidden rows.
-    pub fn can_read(&self, on: On, name: impl AsRef<[u8]>) -> bool {
-        self.rights.sees(on, name.as_ref())
+    pub fn can_read(&self, resource: Resource, name: impl AsRef<[u8]>) -> bool {
+        self.authorizer.can_read(resource, name.as_ref())
     }
 
     /// Like `can_read`, for a node and one of its services. With an empty `service`, only the node is checked.
     pub fn can_read_instance(&self, node: &str, service: &str) -> bool {
-        self.can_read(On::Node, node) && (service.is_empty() || self.can_read(On::Service, service))
+        self.can_read(Resource::Node, node)
+            && (service.is_empty() || self.can_read(Resource::Service, service))
     }
 
     /// Fails with 403 unless the caller has this access to the named resource.
-    pub fn needs(&self, on: On, access: Access, name: impl AsRef<[u8]>) -> Result<(), Refused> {
-        self.rights.needs(on, access, name.as_ref()).map_err(|why| Refused::new(403, why))
+    pub fn require(
+        &self,
+        resource: Resource,
+        access: Access,
+        name: impl AsRef<[u8]>,
+    ) -> Result<(), ApiError> {
+        self.authorizer.require(resource, access, name.as_ref()).map_err(|error| ApiError::new(403, error))
     }
 
     /// Whether responses may include token secrets. Callers who may write ACLs could create any token anyway.
     pub fn can_read_secrets(&self) -> bool {
-        self.rights.allows(On::Acl, Access::ToWrite, b"")
+        self.authorizer.allows(Resource::Acl, Access::ToWrite, b"")
     }
 }

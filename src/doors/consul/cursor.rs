@@ -3,52 +3,55 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_wire::filter::Filter;
-use quorate_wire::gzip::{Gzip, Press};
+use quorate_wire::gzip::{Compressor, GzipStream};
 use ring::digest::{Context, SHA256};
 
 /// The position in a list that is written over several turns.
 #[derive(Debug, Default)]
 pub struct ListCursor {
     /// The key of the next record to visit. Empty before the first turn.
-    pub next: Vec<u8>,
-    /// The headers are final, so the body can be sent as it is written.
-    pub has_begun: bool,
-    pub rows: u64,
+    pub next_key: Vec<u8>,
+    /// Whether the headers are final, so that the body can be sent as it is written.
+    pub has_started: bool,
+    pub row_count: u64,
     pub filter: Option<Filter>,
     /// The bytes matched against the filter's patterns. They count towards the turn's budget.
-    pub tried: usize,
-    /// See `Rows::tags`.
+    pub matched_bytes: usize,
+    /// See `RowWriter::tags`.
     pub tags: BTreeMap<String, BTreeSet<String>>,
-    /// See `Reply::largest`.
-    pub largest: u64,
-    pub is_seen: bool,
+    /// See `Reply::max_index`.
+    pub max_index: u64,
+    pub has_visible: bool,
     pub is_measured: bool,
     /// The records in output order, if that differs from the table's order. See `Reply::sort`.
-    pub sorted: Vec<Sorted>,
+    pub sorted_rows: Vec<SortedRow>,
     pub is_sorted: bool,
-    pub shown: usize,
+    pub sorted_position: usize,
     /// The operations of a read-only transaction, and the offset of the next one.
     pub ops: Vec<u8>,
     pub op_offset: usize,
-    /// The transaction has skipped a record that the caller may not read.
-    pub has_hidden: bool,
+    /// Whether the transaction has skipped a record that the caller may not read.
+    pub has_filtered: bool,
 }
 
-/// Estimates for an entry of `sorted` or `tags`, and for a filter or one of its patterns.
+/// Memory estimates for an entry of `sorted_rows` or `tags`, and for a filter or one of its patterns.
 const ROW_BYTES: usize = 128;
 const FILTER_BYTES: usize = 32 << 10;
 
 impl ListCursor {
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let filter = self.filter.as_ref().map_or(0, |filter| (1 + filter.cost) * FILTER_BYTES);
-        self.next.len() + self.ops.capacity() + (self.sorted.len() + self.tags.len()) * ROW_BYTES + filter
+        self.next_key.len()
+            + self.ops.capacity()
+            + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES
+            + filter
     }
 }
 
 #[derive(Debug)]
-pub struct Sorted {
+pub struct SortedRow {
     pub rank: Rank,
-    pub place: Vec<u8>,
+    pub key: Vec<u8>,
     /// The row's data, for rows that are not in the table.
     pub record: Option<Vec<u8>>,
 }
@@ -58,28 +61,28 @@ pub type Rank = (f64, u64);
 
 /// The position in a snapshot archive that is written over several turns.
 pub struct ArchiveCursor {
-    /// The current table. `next` is the next key in it.
+    /// The current table. `next_key` is the next key in it.
     pub table: usize,
-    pub next: Vec<u8>,
+    pub next_key: Vec<u8>,
     pub is_measured: bool,
     pub size: u64,
-    pub sum: Context,
-    pub sums: String,
-    pub gzip: Gzip,
-    pub press: Press,
+    pub hasher: Context,
+    pub checksums: String,
+    pub gzip: GzipStream,
+    pub compressor: Compressor,
 }
 
 impl Default for ArchiveCursor {
     fn default() -> ArchiveCursor {
         ArchiveCursor {
             table: 0,
-            next: Vec::new(),
+            next_key: Vec::new(),
             is_measured: false,
             size: 0,
-            sum: Context::new(&SHA256),
-            sums: String::new(),
-            gzip: Gzip::default(),
-            press: Press::default(),
+            hasher: Context::new(&SHA256),
+            checksums: String::new(),
+            gzip: GzipStream::default(),
+            compressor: Compressor::default(),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The other datacenters, and HTTP calls to their servers. Each call runs on a thread of the drive, and its caller polls for the
-//! answer.
+//! Remote datacenters, and HTTP calls to their servers. Each call runs on a runtime thread, and the caller polls for the
+//! response.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -7,72 +7,72 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
-use quorate_base::sum::hash64;
-use quorate_door::probe::{Event, Place, Probe, Reach, Step, Talk, Tls};
+use quorate_base::checksum::hash64;
+use quorate_door::probe::{AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions};
 use quorate_door::{Budget, Charge};
 use quorate_wire::http1::{put_body, put_header};
-use quorate_wire::response::{Body, HEADERS_MAX, take_head};
+use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
-use crate::pool::{Pool, Slot};
+use crate::pool::{Slot, SlotPool};
 
-pub const DEFAULT: &str = "dc1";
+pub const DEFAULT_NAME: &str = "dc1";
 /// Marks a request that a server of another datacenter has forwarded.
-pub const FORWARDED: &str = "X-Quorate-Forwarded";
+pub const FORWARDED_HEADER: &str = "X-Quorate-Forwarded";
 
 /// The time limit for connecting, and the interval at which a call checks whether its caller still waits.
-const STEP: Nanos = Nanos(2_000_000_000);
+const POLL_INTERVAL: Nanos = Nanos(2_000_000_000);
 /// The maximum number of calls of one door that run at once.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
 /// The memory for each byte of a response while it is parsed. The value for JSON is an estimate.
-const COPIES: usize = 2;
+const RESPONSE_COPIES: usize = 2;
 const JSON_COPIES: usize = 16;
 
 #[derive(Clone, Debug)]
 pub struct Datacenters {
-    pub own: String,
-    others: Vec<Arc<Other>>,
+    pub local_name: String,
+    remotes: Vec<Arc<RemoteDatacenter>>,
     pub probe: Option<fn(Probe)>,
     /// The memory for responses. A call fails if its response does not fit.
     pub budget: Budget,
-    running: Pool<CALLS_MAX>,
+    slots: SlotPool<CALLS_MAX>,
 }
 
 #[derive(Debug)]
-struct Other {
+struct RemoteDatacenter {
     name: String,
-    servers: Vec<Place>,
-    /// The server that has answered last. It is tried first.
-    first: AtomicUsize,
+    servers: Vec<Endpoint>,
+    /// The index of the server to try first. It advances when that server fails.
+    preferred_server: AtomicUsize,
 }
 
 impl Default for Datacenters {
     fn default() -> Datacenters {
         Datacenters {
-            own: DEFAULT.into(),
-            others: Vec::new(),
+            local_name: DEFAULT_NAME.into(),
+            remotes: Vec::new(),
             probe: None,
             budget: Budget::default(),
-            running: Pool::default(),
+            slots: SlotPool::default(),
         }
     }
 }
 
 /// Validates a datacenter's name, and returns it in lower case.
-pub fn name(text: &str) -> Result<String, String> {
-    let is_plain =
+pub fn parse_name(text: &str) -> Result<String, String> {
+    let is_valid =
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    is_plain
+    is_valid
         .then(|| text.to_ascii_lowercase())
         .ok_or_else(|| format!("{text:?} is not a name of letters, digits, - and _"))
 }
 
 /// Splits `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
-pub fn host_and_port(text: &str, usual: u16) -> Result<(String, u16), String> {
+pub fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), String> {
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port.parse().ok()),
-        _ => (text, Some(usual)),
+        _ => (text, Some(default_port)),
     };
     let port = port.filter(|_| !host.is_empty() && !host.contains([' ', '/', '=']));
     Ok((
@@ -84,23 +84,23 @@ pub fn host_and_port(text: &str, usual: u16) -> Result<(String, u16), String> {
 /// A request for one datacenter.
 #[derive(Debug)]
 pub struct Call {
-    to: Arc<Other>,
+    datacenter: Arc<RemoteDatacenter>,
     bytes: Vec<u8>,
 }
 
-/// Calls to try in turn, until one has an acceptable answer.
+/// Calls to try in order until one returns an acceptable response.
 #[derive(Debug)]
-pub struct Calls {
-    pub all: VecDeque<Call>,
-    /// The calls change nothing, so another server may get them if an answer is lost.
-    pub are_reads: bool,
-    /// How long a server may take to answer.
-    pub patience: Nanos,
-    /// If set, the body is parsed as JSON. The answer is acceptable only if this function approves it.
-    pub accepts: Option<fn(&Value) -> bool>,
+pub struct CallPlan {
+    pub queue: VecDeque<Call>,
+    /// Whether the calls are read-only, and so can be retried on another server if a response is lost.
+    pub is_read_only: bool,
+    /// How long a server may take to respond.
+    pub timeout: Nanos,
+    /// If set, the body is parsed as JSON, and the response is accepted only if this function returns true.
+    pub validator: Option<fn(&Value) -> bool>,
 }
 
-pub struct Answer {
+pub struct RemoteResponse {
     pub status: u16,
     /// The header lines, except those that describe the connection or the body's length.
     pub headers: Vec<u8>,
@@ -109,54 +109,75 @@ pub struct Answer {
     _charge: Charge,
 }
 
-/// The caller's side of running calls. Dropping it cancels them.
-pub struct Ticket {
-    answer: Arc<Mutex<Option<Answer>>>,
-    since: Nanos,
+/// A handle to running calls. Dropping it cancels them.
+pub struct CallHandle {
+    response: Arc<Mutex<Option<RemoteResponse>>>,
+    started_at: Nanos,
 }
 
-impl Ticket {
-    /// Returns `Err` with the time of the next poll while the calls run. `Ok(None)` means that there is no acceptable answer.
-    pub fn poll(&self, now: Nanos) -> Result<Option<Answer>, Nanos> {
-        match Arc::weak_count(&self.answer) {
-            0 => Ok(self.answer.lock().expect("no thread panics while holding the lock").take()),
-            _ => Err(now.plus(Nanos((now.since(self.since).0 / 8).clamp(500_000, 50_000_000)))),
+impl CallHandle {
+    /// Returns `Err` with the time of the next poll while the calls run. `Ok(None)` means that no call returned an acceptable
+    /// response.
+    pub fn poll(&self, now: Nanos) -> Result<Option<RemoteResponse>, Nanos> {
+        match Arc::weak_count(&self.response) {
+            0 => Ok(self.response.lock().expect("no thread panics while holding the lock").take()),
+            _ => Err(now.plus(Nanos((now.since(self.started_at).0 / 8).clamp(500_000, 50_000_000)))),
         }
     }
 }
 
 impl Datacenters {
-    /// `others` has an entry `NAME=ADDRESS` for each server. Entries for the own datacenter are ignored, so that all can share one list.
-    pub fn new(own: Option<&str>, others: &[String]) -> Result<Datacenters, String> {
-        let (own, mut all) = (name(own.unwrap_or(DEFAULT))?, Vec::<Other>::new());
-        for entry in others {
-            let (to, address) =
+    /// `entries` has one `NAME=ADDRESS` for each server. Entries for the local datacenter are ignored, so that all datacenters
+    /// can share one list.
+    pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, String> {
+        let (local_name, mut remotes) =
+            (parse_name(local_name.unwrap_or(DEFAULT_NAME))?, Vec::<RemoteDatacenter>::new());
+        for entry in entries {
+            let (datacenter, address) =
                 entry.split_once('=').ok_or_else(|| format!("{entry:?} is not NAME=HOST:PORT"))?;
-            let (name, secure) = (name(to)?, address.strip_prefix("https://"));
-            let (host, port) = match secure {
+            let (name, https_address) = (parse_name(datacenter)?, address.strip_prefix("https://"));
+            let (host, port) = match https_address {
                 Some(address) => host_and_port(address, 8501)?,
                 None => host_and_port(address.trim_start_matches("http://"), 8500)?,
             };
-            let server = Place { host, port, is_udp: false, tls: secure.map(|_| Tls::default()) };
-            match all.iter_mut().find(|other| other.name == name) {
-                Some(other) => other.servers.push(server),
-                None if name == own => {}
-                None => all.push(Other { name, servers: vec![server], first: AtomicUsize::new(0) }),
+            let server =
+                Endpoint { host, port, is_udp: false, tls: https_address.map(|_| TlsOptions::default()) };
+            match remotes.iter_mut().find(|remote| remote.name == name) {
+                Some(remote) => remote.servers.push(server),
+                None if name == local_name => {}
+                None => remotes.push(RemoteDatacenter {
+                    name,
+                    servers: vec![server],
+                    preferred_server: AtomicUsize::new(0),
+                }),
             }
         }
-        Ok(Datacenters { own, others: all.into_iter().map(Arc::new).collect(), ..Datacenters::default() })
+        Ok(Datacenters {
+            local_name,
+            remotes: remotes.into_iter().map(Arc::new).collect(),
+            ..Datacenters::default()
+        })
     }
 
-    /// The names of the other datacenters, nearest first.
-    pub fn others(&self) -> impl Iterator<Item = &str> {
-        self.others.iter().map(|other| &*other.name)
+    /// The names of the remote datacenters, in configuration order.
+    pub fn remote_names(&self) -> impl Iterator<Item = &str> {
+        self.remotes.iter().map(|remote| &*remote.name)
     }
 
-    /// Builds a request. `line` is its method and target. Returns `None` if the datacenter is unknown.
-    pub fn call(&self, to: &str, line: &str, headers: &[(&str, &str)], body: &[u8]) -> Option<Call> {
-        let to = self.others.iter().find(|other| other.name.eq_ignore_ascii_case(to))?.clone();
-        let mut bytes = format!("{line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.name).into_bytes();
-        put_header(&mut bytes, FORWARDED, self.own.as_bytes());
+    /// Builds a request. `request_line` is its method and target. Returns `None` if the datacenter is unknown.
+    pub fn build_call(
+        &self,
+        datacenter: &str,
+        request_line: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Option<Call> {
+        let datacenter =
+            self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(datacenter))?.clone();
+        let mut bytes =
+            format!("{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", datacenter.name)
+                .into_bytes();
+        put_header(&mut bytes, FORWARDED_HEADER, self.local_name.as_bytes());
         // A token may come from a decoded parameter, so it could contain a line break.
         for (name, value) in
             headers.iter().filter(|(_, value)| !value.is_empty() && !value.contains(char::is_control))
@@ -164,90 +185,94 @@ impl Datacenters {
             put_header(&mut bytes, name, value.as_bytes());
         }
         put_body(&mut bytes, body);
-        Some(Call { to, bytes })
+        Some(Call { datacenter, bytes })
     }
 
-    /// If the client has used its share of the slots, the ticket ends at once without an answer. All clients without a token have
-    /// one share together. Only the other datacenter can verify a token, so the client's address has a share too.
-    pub fn start(&self, calls: Calls, token: &str, from: IpAddr, now: Nanos) -> Ticket {
-        let ticket = Ticket { answer: Arc::default(), since: now };
-        let accounts = [token, &from.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
-        if let Some((probe, _running)) = self.probe.zip(self.running.take(accounts)) {
-            let answer = Arc::downgrade(&ticket.answer);
-            let talk = Caller {
+    /// Starts the calls. If the client has used up its share of the slots, the handle completes immediately without a response.
+    /// Shares are per token, and anonymous clients count as one token. Only the remote datacenter can verify a token, so each
+    /// client address is limited too.
+    pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
+        let handle = CallHandle { response: Arc::default(), started_at: now };
+        let accounts = [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
+        if let Some((probe, _slot)) = self.probe.zip(self.slots.try_acquire(accounts)) {
+            let response = Arc::downgrade(&handle.response);
+            let runner = CallRunner {
                 calls,
                 server: 0,
-                failed: 0,
-                waited: None,
-                inbox: Vec::new(),
+                failure_count: 0,
+                idle_time: None,
+                input: Vec::new(),
                 charge: self.budget.charge(),
-                answer,
-                _running,
+                response,
+                _slot,
             };
-            let reach = Reach { is_local: true, ..Reach::default() };
+            let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
             probe(Probe {
-                talk: Box::new(talk),
-                timeout: STEP,
-                reach,
+                protocol: Box::new(runner),
+                timeout: POLL_INTERVAL,
+                policy,
                 cancel: None,
-                done: Box::new(|_, _| {}),
+                on_done: Box::new(|_, _| {}),
             });
         }
-        ticket
+        handle
     }
 }
 
-struct Caller {
-    calls: Calls,
-    /// The current call's server, and the number of its servers that have failed.
+struct CallRunner {
+    calls: CallPlan,
+    /// The index of the server that the current call uses.
     server: usize,
-    failed: usize,
-    /// For how long the server has been silent. `None` until the request is sent.
-    waited: Option<Nanos>,
-    inbox: Vec<u8>,
+    failure_count: usize,
+    /// How long the call has waited without receiving data. `None` until the request is sent.
+    idle_time: Option<Nanos>,
+    input: Vec<u8>,
     charge: Charge,
-    answer: Weak<Mutex<Option<Answer>>>,
-    _running: Slot,
+    response: Weak<Mutex<Option<RemoteResponse>>>,
+    _slot: Slot,
 }
 
 const DONE: Step = Step::Done("", String::new());
 
-impl Caller {
+impl CallRunner {
     fn connect(&mut self) -> Step {
-        let Some(Call { to, .. }) = self.calls.all.front() else { return DONE };
-        if self.failed == 0 {
-            self.server = to.first.load(Ordering::Relaxed);
+        let Some(Call { datacenter, .. }) = self.calls.queue.front() else { return DONE };
+        if self.failure_count == 0 {
+            self.server = datacenter.preferred_server.load(Ordering::Relaxed);
         }
-        (self.waited, self.inbox) = (None, Vec::new());
+        (self.idle_time, self.input) = (None, Vec::new());
         drop(self.charge.take());
-        Step::Connect(to.servers[self.server].clone())
+        Step::Connect(datacenter.servers[self.server].clone())
     }
 
     fn next_server(&mut self) -> Step {
-        let count = self.calls.all[0].to.servers.len();
-        (self.server, self.failed) = ((self.server + 1) % count, self.failed + 1);
-        self.calls.all[0].to.first.store(self.server, Ordering::Relaxed);
-        match self.failed < count && (self.calls.are_reads || self.waited.is_none()) {
+        let count = self.calls.queue[0].datacenter.servers.len();
+        (self.server, self.failure_count) = ((self.server + 1) % count, self.failure_count + 1);
+        self.calls.queue[0].datacenter.preferred_server.store(self.server, Ordering::Relaxed);
+        match self.failure_count < count && (self.calls.is_read_only || self.idle_time.is_none()) {
             true => self.connect(),
             false => self.next_call(),
         }
     }
 
     fn next_call(&mut self) -> Step {
-        self.calls.all.pop_front();
-        self.failed = 0;
+        self.calls.queue.pop_front();
+        self.failure_count = 0;
         self.connect()
     }
 
-    fn parse(&mut self) -> Option<Answer> {
-        let mut input = &self.inbox[..];
+    fn parse(&mut self) -> Option<RemoteResponse> {
+        let mut input = &self.input[..];
         let mut response = take_head::<HEADERS_MAX>(&mut input).ok()??;
-        (response.take_body(&mut input, RESPONSE_MAX).ok()? == Body::Complete).then_some(())?;
+        (response.take_body(&mut input, RESPONSE_MAX).ok()? == BodyStatus::Complete).then_some(())?;
         let mut headers = Vec::new();
         response.headers().put_end_to_end(&mut headers, &[]);
-        let json =
-            self.calls.accepts.and_then(|_| serde_json::from_slice(&response.body).ok()).unwrap_or_default();
-        Some(Answer {
+        let json = self
+            .calls
+            .validator
+            .and_then(|_| serde_json::from_slice(&response.body).ok())
+            .unwrap_or_default();
+        Some(RemoteResponse {
             status: response.status,
             headers,
             body: response.body.into_owned(),
@@ -257,40 +282,43 @@ impl Caller {
     }
 }
 
-impl Talk for Caller {
-    fn is_long(&self) -> bool {
+impl ProbeProtocol for CallRunner {
+    fn is_long_running(&self) -> bool {
         true
     }
 
-    fn go_on(&mut self, event: Event<'_>) -> Step {
-        let Some(slot) = self.answer.upgrade() else { return DONE };
+    fn on_event(&mut self, event: Event<'_>) -> Step {
+        let Some(slot) = self.response.upgrade() else { return DONE };
         match event {
-            Event::Begins => self.connect(),
+            Event::Started => self.connect(),
             Event::Connected => {
-                self.waited = Some(Nanos(0));
-                Step::Say(self.calls.all[0].bytes.clone())
+                self.idle_time = Some(Nanos(0));
+                Step::Send(self.calls.queue[0].bytes.clone())
             }
-            Event::Heard(bytes) => {
-                let copies = if self.calls.accepts.is_some() { JSON_COPIES } else { COPIES };
-                if self.inbox.len() > RESPONSE_MAX
-                    || !self.charge.grow_to(copies * (self.inbox.len() + bytes.len()))
+            Event::Received(bytes) => {
+                let copies = if self.calls.validator.is_some() { JSON_COPIES } else { RESPONSE_COPIES };
+                if self.input.len() > RESPONSE_MAX
+                    || !self.charge.grow_to(copies * (self.input.len() + bytes.len()))
                 {
                     return self.next_call();
                 }
-                self.inbox.extend_from_slice(bytes);
-                Step::Listen
+                self.input.extend_from_slice(bytes);
+                Step::Receive
             }
-            Event::Silence => {
-                let waited = *self.waited.insert(self.waited.unwrap_or_default().plus(STEP));
-                if waited < self.calls.patience { Step::Listen } else { self.next_server() }
+            Event::TimedOut => {
+                let idle_time =
+                    *self.idle_time.insert(self.idle_time.unwrap_or_default().plus(POLL_INTERVAL));
+                if idle_time < self.calls.timeout { Step::Receive } else { self.next_server() }
             }
-            Event::Ended | Event::Failed { .. } | Event::Exited(..) => match self.parse() {
+            Event::Closed | Event::Failed { .. } | Event::Exited(..) => match self.parse() {
                 None => self.next_server(),
-                Some(answer) if self.calls.accepts.is_some_and(|accepts| !accepts(&answer.json)) => {
+                Some(response)
+                    if self.calls.validator.is_some_and(|validator| !validator(&response.json)) =>
+                {
                     self.next_call()
                 }
-                answer => {
-                    *slot.lock().expect("no thread panics while holding the lock") = answer;
+                response => {
+                    *slot.lock().expect("no thread panics while holding the lock") = response;
                     DONE
                 }
             },

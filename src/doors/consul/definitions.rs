@@ -4,7 +4,7 @@ use quorate_base::Nanos;
 use serde_json::{Map, Value};
 
 use crate::host::Host;
-use crate::shapes::{self, nanos, shown};
+use crate::schema::{self, format_duration, parse_duration};
 
 /// The maximum stored size of a check's output, in bytes.
 pub const OUTPUT_MAX: usize = 4096;
@@ -15,10 +15,10 @@ const HEADERS_MAX: usize = 64 << 10;
 /// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN: u64 = 1_000_000_000;
 /// The minimum of `DeregisterCriticalServiceAfter`, in nanoseconds.
-const GRACE_MIN: u64 = 60_000_000_000;
+const DEREGISTER_AFTER_MIN: u64 = 60_000_000_000;
 
 /// The fields that define a probed check, each with the resulting check type.
-const PROBES: &[(&str, &str)] = &[
+const PROBE_FIELDS: &[(&str, &str)] = &[
     ("GRPC", "grpc"),
     ("HTTP", "http"),
     ("TCP", "tcp"),
@@ -31,13 +31,13 @@ const PROBES: &[(&str, &str)] = &[
 ];
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Definition {
+pub struct CheckDefinition {
     /// The check's `Type` in responses.
     pub kind: &'static str,
     pub interval: Nanos,
     pub timeout: Nanos,
     pub ttl: u64,
-    pub grace: u64,
+    pub deregister_after: u64,
     /// The value for `Check::probe`.
     pub probe: String,
 }
@@ -45,7 +45,7 @@ pub struct Definition {
 fn is_set(value: &Value) -> bool {
     match value {
         Value::String(text) => !text.is_empty(),
-        Value::Array(all) => !all.is_empty(),
+        Value::Array(items) => !items.is_empty(),
         _ => false,
     }
 }
@@ -65,32 +65,34 @@ pub fn headers_fit(headers: &Value) -> bool {
 /// The client that registers a check.
 #[derive(Clone, Copy, Default)]
 pub struct Registrant {
-    /// Its checks may probe the server's loopback.
+    /// Whether the client's checks may probe the server's loopback addresses.
     pub is_local: bool,
-    /// A hash that identifies its token, if ACLs are on.
+    /// A hash of the client's token, if ACLs are enabled.
     pub client: Option<u64>,
 }
 
 impl Registrant {
-    /// The same client, for a check of this host.
-    pub fn on(mut self, host: &Host) -> Registrant {
-        self.is_local &= host.is_here;
+    /// Restricts the registrant to a check on `host`. Loopback access requires that the host is local too.
+    pub fn for_host(mut self, host: &Host) -> Registrant {
+        self.is_local &= host.is_local;
         self
     }
 }
 
-impl Definition {
+impl CheckDefinition {
     /// Parses and validates a definition. Errors use Consul's wording where possible.
-    pub fn read(object: &Map<String, Value>) -> Result<Definition, String> {
-        let span = |name| {
-            let value = shapes::get(object, name);
-            nanos(value).map(|span| span.0).ok_or_else(|| format!("time: invalid duration {value}"))
+    pub fn parse(object: &Map<String, Value>) -> Result<CheckDefinition, String> {
+        let duration = |name| {
+            let value = schema::get(object, name);
+            parse_duration(value)
+                .map(|duration| duration.0)
+                .ok_or_else(|| format!("time: invalid duration {value}"))
         };
-        let (interval, timeout, ttl) = (span("Interval")?, span("Timeout")?, span("TTL")?);
-        let probe = PROBES.iter().find(|(name, _)| is_set(shapes::get(object, name)));
-        let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(shapes::get(object, name)));
-        let number = |name| shapes::get(object, name).as_u64().unwrap_or(0);
-        let why = match (probe, is_alias) {
+        let (interval, timeout, ttl) = (duration("Interval")?, duration("Timeout")?, duration("TTL")?);
+        let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
+        let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
+        let number = |name| schema::get(object, name).as_u64().unwrap_or(0);
+        let error = match (probe, is_alias) {
             _ if interval > 0 && ttl > 0 => "Interval and TTL cannot both be specified",
             (Some(_), _) if interval == 0 => {
                 "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks"
@@ -101,96 +103,100 @@ impl Definition {
             _ if number("FailuresBeforeWarning") > number("FailuresBeforeCritical") => {
                 "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
             }
-            _ if !headers_fit(shapes::get(object, "Header")) => "Header may have at most 64 KiB",
+            _ if !headers_fit(schema::get(object, "Header")) => "Header may have at most 64 KiB",
             _ => "",
         };
-        if !why.is_empty() {
-            return Err(why.into());
+        if !error.is_empty() {
+            return Err(error.into());
         }
         let kind = match (probe, is_alias) {
             (Some((_, kind)), _) => kind,
             (None, true) => "alias",
             (None, false) => "ttl",
         };
-        let grace = span("DeregisterCriticalServiceAfter")?;
-        Ok(Definition {
+        let deregister_after = duration("DeregisterCriticalServiceAfter")?;
+        Ok(CheckDefinition {
             kind,
             interval: Nanos(interval),
             timeout: Nanos(timeout),
             ttl,
-            grace: if grace == 0 { 0 } else { grace.max(GRACE_MIN) },
+            deregister_after: if deregister_after == 0 {
+                0
+            } else {
+                deregister_after.max(DEREGISTER_AFTER_MIN)
+            },
             probe: match kind {
                 "ttl" | "docker" | "os_service" => String::new(),
-                _ => probe_of(object, kind, interval)?,
+                _ => probe_settings(object, kind, interval)?,
             },
         })
     }
 
-    /// Whether the check connects to its target or runs a program. A client agent does that for its own checks.
+    /// Whether the check connects to its target or runs a program. A client agent runs such checks itself.
     pub fn is_probe(&self) -> bool {
         !self.probe.is_empty() && self.kind != "alias"
     }
 
     /// Records the registrant in the probe's settings.
-    pub fn registered_by(mut self, by: Registrant) -> Definition {
-        if let Some(client) = by.client.filter(|_| self.is_probe()) {
+    pub fn registered_by(mut self, registrant: Registrant) -> CheckDefinition {
+        if let Some(client) = registrant.client.filter(|_| self.is_probe()) {
             self.probe.push_str(&format!(r#","Client":{client}"#));
         }
-        if by.is_local && !self.probe.is_empty() {
+        if registrant.is_local && !self.probe.is_empty() {
             self.probe.push_str(r#","Local":true"#);
         }
         self
     }
 
     /// Parses the definition of a check registered through the catalog. Without a valid one, clients set the status themselves.
-    pub fn of_catalog(check: &Map<String, Value>) -> Definition {
-        let definition = shapes::get(check, "Definition").as_object();
-        definition.and_then(|definition| Definition::read(definition).ok()).unwrap_or_default()
+    pub fn from_catalog_check(check: &Map<String, Value>) -> CheckDefinition {
+        let definition = schema::get(check, "Definition").as_object();
+        definition.and_then(|definition| CheckDefinition::parse(definition).ok()).unwrap_or_default()
     }
 }
 
 /// Normalizes the probe's settings, which the agent and catalog endpoints spell differently.
-fn probe_of(object: &Map<String, Value>, kind: &str, interval: u64) -> Result<String, String> {
+fn probe_settings(object: &Map<String, Value>, kind: &str, interval: u64) -> Result<String, String> {
     let mut object = object.clone();
     object.insert("Kind".into(), kind.into());
     if interval > 0 {
-        object.insert("Interval".into(), shown(Nanos(interval.max(INTERVAL_MIN))).into());
+        object.insert("Interval".into(), format_duration(Nanos(interval.max(INTERVAL_MIN))).into());
     }
-    if !is_set(shapes::get(&object, "Args")) {
-        object.insert("Args".into(), shapes::get(&object, "ScriptArgs").clone());
+    if !is_set(schema::get(&object, "Args")) {
+        object.insert("Args".into(), schema::get(&object, "ScriptArgs").clone());
     }
-    if shapes::get(&object, "H2PingUseTLS").is_null() {
+    if schema::get(&object, "H2PingUseTLS").is_null() {
         object.insert("H2PingUseTLS".into(), true.into());
     }
-    shapes::body(shapes::PROBE, &object)
+    schema::normalize(schema::PROBE, &object)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(json: &str) -> Result<Definition, String> {
-        Definition::read(serde_json::from_str::<Value>(json).unwrap().as_object().unwrap())
+    fn parse(json: &str) -> Result<CheckDefinition, String> {
+        CheckDefinition::parse(serde_json::from_str::<Value>(json).unwrap().as_object().unwrap())
     }
 
     #[test]
-    fn definitions_are_told_apart_and_bad_ones_refused() {
-        let ttl = read(r#"{"ttl":"10s","deregister_critical_service_after":"5s"}"#).unwrap();
-        assert_eq!((ttl.kind, ttl.ttl, ttl.grace), ("ttl", 10_000_000_000, 60_000_000_000));
+    fn parses_check_kinds_and_rejects_invalid_definitions() {
+        let ttl = parse(r#"{"ttl":"10s","deregister_critical_service_after":"5s"}"#).unwrap();
+        assert_eq!((ttl.kind, ttl.ttl, ttl.deregister_after), ("ttl", 10_000_000_000, 60_000_000_000));
         let http =
-            read(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
+            parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
         let probe = r#""Kind":"http","Interval":"1s","Timeout":"2s","HTTP":"http://a","H2PingUseTLS":true"#;
         assert_eq!((http.kind, &http.probe[..]), ("http", probe));
-        let docker = read(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
+        let docker = parse(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
         assert_eq!((docker.kind, &docker.probe[..]), ("docker", ""), "Docker checks are not probed");
-        for (bad, why) in [
+        for (input, error) in [
             ("{}", "TTL must be > 0"),
             (r#"{"TCP":"a:1"}"#, "Interval must be > 0"),
             (r#"{"TCP":"a:1","Interval":"1s","TTL":"1s"}"#, "cannot both be"),
             (r#"{"AliasService":"a","TTL":"1s"}"#, "TTL must be not be set"),
             (r#"{"TTL":"x"}"#, "invalid duration"),
         ] {
-            assert!(read(bad).unwrap_err().contains(why), "{bad}");
+            assert!(parse(input).unwrap_err().contains(error), "{input}");
         }
     }
 }

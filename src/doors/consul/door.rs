@@ -1,4 +1,4 @@
-//! The `Door` implementation: passes events to the sessions, and answers blocking queries when the catalog changes.
+//! The `Door` implementation. It passes events to the sessions, and completes blocking queries when the catalog changes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,144 +6,168 @@ use std::sync::Arc;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::{
-    Answer, Client, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Revoked, Taken, Tls, Usage,
+    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage,
 };
 use quorate_realms::catalog as realm;
-use quorate_realms::catalog::ops::{GIVEN_UP, STAGE};
-use quorate_realms::catalog::restore::put_stage;
-use quorate_realms::catalog::{State, WATCHED};
+use quorate_realms::catalog::ops::{ABORT_RESTORE, STAGE_RESTORE};
+use quorate_realms::catalog::restore::encode_stage_restore;
+use quorate_realms::catalog::{QUERY_AND_WATCH, State};
 use quorate_state::RealmId;
 
+use crate::blocking_queries::SharedResult;
 use crate::config::Config;
-use crate::lane::Lane;
-use crate::long::LongResponse;
-use crate::ops::{self, LEAVE, MAINTAINER, PROBED, REFRESH, REGISTRATION, RENEWALS, write};
+use crate::edge::EdgeState;
+use crate::error::{ApiError, LEADERSHIP_LOST};
+use crate::long_response::LongResponse;
+use crate::ops::{
+    self, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION,
+    TOKEN_RENEWALS, catalog_write,
+};
 use crate::probes::Maintainer;
 use crate::progress::Progress;
-use crate::refusal::{LEADERSHIP_LOST, Refused};
 use crate::reply::NodeStatus;
 use crate::session::Session;
-use crate::waits::SharedResult;
 
 const TOO_MANY_CONNECTIONS: &str =
     "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
-/// The largest response that is written once and shared by a group.
+/// The maximum size of a response that is encoded once and shared by a group of identical blocking queries.
 const SHARED_MAX: usize = 4 << 20;
 
-/// The Consul door on one edge lane. It drives the lane's connections and their blocking queries.
+/// The Consul door on one edge. It serves the edge's connections and their blocking queries.
 pub struct Consul {
-    lane: Lane,
-    /// A read of the state is in flight for woken blocking queries.
+    edge: EdgeState,
+    /// Whether a catalog read is in flight for woken blocking queries.
     is_reading: bool,
-    /// The result of that read, kept until all woken groups have been evaluated.
+    /// The result of the catalog read, kept until all woken groups have been evaluated.
     state: Option<Arc<State>>,
     /// The group whose shared response is being written.
-    writing: Option<(u32, LongResponse)>,
+    shared_response: Option<(u32, LongResponse)>,
     /// A shared response that is being delivered.
     delivery: Option<Delivery>,
     /// The ids of aborted snapshot uploads, whose staged records the catalog must discard.
     aborted_uploads: Vec<u64>,
-    /// Only lane 0 has one, because its work is done once for the whole node.
+    /// Set only on edge 0, because maintenance runs once per node.
     maintainer: Option<Maintainer>,
 }
 
 struct Delivery {
     group: u32,
     result: SharedResult,
-    to: Vec<ConnId>,
+    recipients: Vec<ConnId>,
 }
 
 impl Consul {
-    pub fn new(lane: u8, config: Arc<Config>) -> Consul {
+    pub fn new(edge_index: u8, config: Arc<Config>) -> Consul {
         Consul {
-            lane: Lane::new(lane, config),
+            edge: EdgeState::new(edge_index, config),
             is_reading: false,
             state: None,
-            writing: None,
+            shared_response: None,
             delivery: None,
             aborted_uploads: Vec::new(),
-            maintainer: (lane == 0).then(Maintainer::default),
+            maintainer: (edge_index == 0).then(Maintainer::default),
         }
     }
 
     /// Requests the current state if a change has woken blocking queries.
-    fn read_state(&mut self, crowd: &mut impl Crowd<Session>) {
-        if !self.is_reading && self.lane.waits.has_woken() {
+    fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        if !self.is_reading && self.edge.blocking_queries.has_woken() {
             self.is_reading = true;
-            crowd.speak(|cx| cx.read(RealmId::Catalog, Level::Local, 0, |out| out.push(WATCHED)));
+            sessions.with_door_context(|cx| {
+                cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_AND_WATCH))
+            });
         }
     }
 
-    /// Answers as many woken blocking queries as the turn has time for.
-    fn answer_woken(&mut self, crowd: &mut impl Crowd<Session>) {
+    /// Responds to woken blocking queries until the turn's budget runs out.
+    fn serve_woken(&mut self, sessions: &mut impl SessionAccess<Session>) {
         loop {
-            while let Some(Delivery { group, result, mut to }) = self.delivery.take() {
-                let Some(conn) = to.pop() else { break };
-                crowd.visit(conn, |session, cx| session.on_result(&mut self.lane, cx, group, &result));
+            while let Some(Delivery { group, result, mut recipients }) = self.delivery.take() {
+                let Some(conn) = recipients.pop() else { break };
+                sessions.with_session(conn, |session, cx| {
+                    session.on_group_result(&mut self.edge, cx, group, &result)
+                });
                 let bytes = if let SharedResult::Response(response) = &result { response.len() } else { 0 };
-                self.delivery = Some(Delivery { group, result, to });
-                if !crowd.has_time(bytes) {
+                self.delivery = Some(Delivery { group, result, recipients });
+                if !sessions.has_budget(bytes) {
                     return;
                 }
             }
-            if let Some((group, long)) = self.writing.take() {
-                self.write_for(group, long, crowd);
-                if !crowd.has_time(0) {
+            if let Some((group, long_response)) = self.shared_response.take() {
+                self.step_group(group, long_response, sessions);
+                if !sessions.has_budget(0) {
                     return;
                 }
                 continue;
             }
             let Some(state) = self.state.clone() else { return };
-            let Some((group, mut request)) = self.lane.waits.next() else { break };
-            request.is_due = self.lane.waits.is_replaced;
-            self.writing = Some((group, LongResponse::new(request.into(), state, Nanos(0))));
+            let Some((group, mut request)) = self.edge.blocking_queries.next_group() else { break };
+            request.is_wait_over = self.edge.blocking_queries.is_replaced;
+            self.shared_response = Some((group, LongResponse::new(request.into(), state, Nanos(0))));
         }
-        (self.state, self.lane.waits.is_replaced) = (None, false);
+        (self.state, self.edge.blocking_queries.is_replaced) = (None, false);
     }
 
     /// Runs a group's handler for one step. Once the response is ready, starts delivering it.
-    fn write_for(&mut self, group: u32, mut long: LongResponse, crowd: &mut impl Crowd<Session>) {
-        crowd.speak(|cx| {
+    fn step_group(
+        &mut self,
+        group: u32,
+        mut long_response: LongResponse,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        sessions.with_door_context(|cx| {
             // This checks permissions again: they may have been revoked during the wait.
-            let outcome = long.step(&self.lane.config, cx.standing());
-            cx.spend(std::mem::take(&mut long.reply.work));
+            let outcome = long_response.step(&self.edge.config, cx.cluster_view());
+            cx.spend(std::mem::take(&mut long_response.reply.work));
             match &outcome {
                 Ok(Progress::Wait(_)) => return,
-                Ok(Progress::Continue) if long.reply.body.len() < SHARED_MAX => {
+                Ok(Progress::Continue) if long_response.reply.body.len() < SHARED_MAX => {
                     cx.spend(crate::lists::SLICE_WORK);
-                    self.writing = Some((group, long));
+                    self.shared_response = Some((group, long_response));
                     return;
                 }
                 _ => {}
             }
-            let to =
-                self.lane.waits.release(group, long.reply.index().filter(|_| !self.lane.waits.is_replaced));
+            let recipients = self.edge.blocking_queries.release(
+                group,
+                long_response.reply.index().filter(|_| !self.edge.blocking_queries.is_replaced),
+            );
             let result = match outcome {
-                Ok(Progress::Continue) => SharedResult::State(long.request, long.state),
+                Ok(Progress::Continue) => SharedResult::State(long_response.request, long_response.state),
                 outcome => {
-                    if let Err(refused) = outcome {
-                        long.reply.refuse(refused);
+                    if let Err(error) = outcome {
+                        long_response.reply.set_error(error);
                     }
-                    let (mut response, at) = (
+                    let (mut response, status) = (
                         Vec::new(),
-                        NodeStatus { standing: cx.standing(), now: cx.now, guard: self.lane.config.guard },
+                        NodeStatus {
+                            cluster_view: cx.cluster_view(),
+                            now: cx.now,
+                            acl_mode: self.edge.config.acl_mode,
+                        },
                     );
-                    long.reply.write(&long.request, at, &mut self.lane.press, &mut response);
+                    long_response.reply.write(
+                        &long_response.request,
+                        status,
+                        &mut self.edge.compressor,
+                        &mut response,
+                    );
                     SharedResult::Response(response.into())
                 }
             };
-            cx.spend(long.reply.body.len());
-            self.delivery = Some(Delivery { group, result, to });
+            cx.spend(long_response.reply.body.len());
+            self.delivery = Some(Delivery { group, result, recipients });
         });
     }
 
-    /// Continues as many long responses as the turn has time for.
-    fn continue_long(&mut self, crowd: &mut impl Crowd<Session>) {
-        for _ in 0..self.lane.long.len() {
-            let Some(conn) = self.lane.long.pop_front() else { return };
-            crowd.visit(conn, |session, cx| session.continue_long(&mut self.lane, cx));
-            if !crowd.has_time(0) {
+    /// Continues long responses until the turn's budget runs out.
+    fn continue_long_responses(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        for _ in 0..self.edge.long_responses.len() {
+            let Some(conn) = self.edge.long_responses.pop_front() else { return };
+            sessions.with_session(conn, |session, cx| session.continue_long_response(&mut self.edge, cx));
+            if !sessions.has_budget(0) {
                 return;
             }
         }
@@ -154,10 +178,16 @@ impl Door for Consul {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec { name: "consul", tls: Tls::Off, http2: false, dev_port: Some(8500), datagrams: false },
+        ListenerSpec {
+            name: "consul",
+            tls: TlsMode::Off,
+            http2: false,
+            dev_port: Some(8500),
+            datagrams: false,
+        },
         ListenerSpec {
             name: "consul-tls",
-            tls: Tls::Secrecy,
+            tls: TlsMode::EncryptOnly,
             http2: false,
             dev_port: None,
             datagrams: false,
@@ -165,110 +195,135 @@ impl Door for Consul {
     ];
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
-        let (count, most) = (self.lane.config.addresses.come(from.ip()), self.lane.config.per_address_max);
-        let mut session = Session::new(from.ip(), self.lane.config.guard);
-        if most > 0 && count > most {
-            session.refuse_all(cx, &Refused::early(429, TOO_MANY_CONNECTIONS));
+        let (count, limit) =
+            (self.edge.config.connection_counts.increment(from.ip()), self.edge.config.per_address_max);
+        let mut session = Session::new(from.ip(), self.edge.config.acl_mode);
+        if limit > 0 && count > limit {
+            session.reject_and_close(cx, &ApiError::unrouted(429, TOO_MANY_CONNECTIONS));
         }
         session
     }
 
-    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
-        session.on_bytes(&mut self.lane, cx, bytes)
+    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
+        session.on_bytes(&mut self.edge, cx, bytes)
     }
 
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, outcome: Outcome<'_>) {
-        session.on_outcome(&mut self.lane, cx, outcome);
+        session.on_outcome(&mut self.edge, cx, outcome);
     }
 
-    fn on_answer(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, answer: Answer<'_>) {
-        session.on_answer(&mut self.lane, cx, answer);
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _token: u64,
+        response: ReadResult<'_>,
+    ) {
+        session.on_read_result(&mut self.edge, cx, response);
     }
 
-    fn client(&self, session: &Session, _conn: ConnId) -> Client {
-        Client { watches: usize::from(session.is_blocked()), ..Client::default() }
+    fn client_info(&self, session: &Session, _conn: ConnId) -> ClientInfo {
+        ClientInfo { watches: usize::from(session.is_blocked()), ..ClientInfo::default() }
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
-        session.on_alarm(&mut self.lane, cx);
+        session.on_alarm(&mut self.edge, cx);
     }
 
-    fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
-        session.on_serving(&mut self.lane, cx);
+    fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+        session.on_serving_changed(&mut self.edge, cx);
     }
 
-    fn usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
-        session.usage(&self.lane.waits)
+    fn memory_usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
+        session.usage(&self.edge.blocking_queries)
     }
 
-    fn holds(&self, session: &mut Session, pictures: &Revoked) -> bool {
-        session.holds(pictures)
+    fn holds_revoked_view(&self, session: &mut Session, revoked: &RevokedViews) -> bool {
+        session.holds_revoked_view(revoked)
     }
 
-    fn on_ended(&mut self, session: &mut Session, conn: ConnId) {
-        self.lane.config.addresses.go(session.from);
-        self.aborted_uploads.extend(session.staged());
-        session.group().into_iter().for_each(|group| drop(self.lane.waits.leave(group, conn)));
+    fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
+        self.edge.config.connection_counts.decrement(session.remote_ip);
+        self.aborted_uploads.extend(session.staging_id());
+        session.group().into_iter().for_each(|group| drop(self.edge.blocking_queries.leave(group, conn)));
     }
 
-    fn on_changes(&mut self, _: Index, _: RealmId, changes: &[u8], crowd: &mut impl Crowd<Session>) -> bool {
-        let had_jumped = self.lane.waits.has_jumped;
-        if self.lane.waits.wake(changes) {
-            if self.lane.waits.has_jumped && !had_jumped {
-                (self.state, self.writing) = (None, None);
+    fn on_changes(
+        &mut self,
+        _: Index,
+        _: RealmId,
+        changes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
+        let was_replaced = self.edge.blocking_queries.has_pending_reset;
+        if self.edge.blocking_queries.wake(changes) {
+            if self.edge.blocking_queries.has_pending_reset && !was_replaced {
+                (self.state, self.shared_response) = (None, None);
             }
-            self.read_state(crowd);
+            self.read_state(sessions);
         }
         true
     }
 
-    fn on_own_answer(&mut self, token: u64, answer: Answer<'_>, crowd: &mut impl Crowd<Session>) {
-        let fresh = self.lane.fresh_id();
-        if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == MAINTAINER) {
-            let state = if let Answer::Catalog(state) = answer { Some(state) } else { None };
-            return maintainer.on_state(state, fresh, &self.lane.config, crowd);
+    fn on_internal_read(
+        &mut self,
+        token: u64,
+        response: ReadResult<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        let new_id = self.edge.generate_id();
+        if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
+            let state = if let ReadResult::CatalogView(state) = response { Some(state) } else { None };
+            return maintainer.on_state(state, new_id, &self.edge.config, sessions);
         }
         self.is_reading = false;
-        match answer {
-            Answer::Catalog(state) => {
+        match response {
+            ReadResult::CatalogView(state) => {
                 self.state = Some(state.clone());
-                self.lane.waits.on_state();
+                self.edge.blocking_queries.on_state();
             }
-            _ => self.read_state(crowd),
+            _ => self.read_state(sessions),
         }
     }
 
-    fn on_own_outcome(&mut self, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         match (token, &mut self.maintainer) {
-            (RENEWALS, _) => self.lane.renewals.on_outcome(outcome, |conn, reply| {
-                crowd.visit(conn, |session, cx| match reply {
+            (TOKEN_RENEWALS, _) => self.edge.renewals.on_outcome(outcome, |conn, reply| {
+                sessions.with_session(conn, |session, cx| match reply {
                     Some(reply) => session.on_renewed(cx, &reply),
-                    None => session.refuse(cx, &Refused::new(500, LEADERSHIP_LOST)),
+                    None => session.reject(cx, &ApiError::new(500, LEADERSHIP_LOST)),
                 });
             }),
-            (REGISTRATION, Some(maintainer)) => maintainer.on_registered(),
-            (LEAVE, Some(maintainer)) => maintainer.stop(&self.lane.config),
-            (PROBED, Some(maintainer)) => {
-                let is_there = |reply| ops::Applied::open(reply).is_ok();
+            (TOKEN_REGISTRATION, Some(maintainer)) => maintainer.on_registered(),
+            (TOKEN_LEAVE, Some(maintainer)) => maintainer.stop(&self.edge.config),
+            (TOKEN_PROBE_RESULTS, Some(maintainer)) => {
+                let is_applied = |reply| ops::ApplyResult::decode(reply).is_ok();
                 maintainer
-                    .on_results_written(matches!(outcome, Outcome::Done { reply, .. } if is_there(reply)));
+                    .on_results_written(matches!(outcome, Outcome::Done { reply, .. } if is_applied(reply)));
             }
             _ => {}
         }
     }
 
-    fn on_jump(&mut self, crowd: &mut impl Crowd<Session>) {
-        (self.lane.waits.has_jumped, self.state, self.writing) = (true, None, None);
-        self.lane.waits.wake_all();
-        self.read_state(crowd);
+    fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        (self.edge.blocking_queries.has_pending_reset, self.state, self.shared_response) = (true, None, None);
+        self.edge.blocking_queries.wake_all();
+        self.read_state(sessions);
     }
 
-    fn on_gone(&mut self, realm: RealmId, timer: u64, crowd: &mut impl Crowd<Session>) {
+    fn on_expired(&mut self, realm: RealmId, timer: u64, sessions: &mut impl SessionAccess<Session>) {
         if realm == RealmId::Catalog
-            && let Some(payload) = self.lane.refreshes.take(timer)
+            && let Some(payload) = self.edge.refreshes.take_payload(timer)
         {
-            crowd.speak(|cx| {
-                cx.write(&write(realm::ops::WRITE), REFRESH, |out| out.extend_from_slice(&payload));
+            sessions.with_door_context(|cx| {
+                cx.write(&catalog_write(realm::ops::WRITE), TOKEN_REFRESH, |out| {
+                    out.extend_from_slice(&payload)
+                });
             });
         }
     }
@@ -284,41 +339,45 @@ impl Door for Consul {
     fn deadline(&self) -> Nanos {
         if self.state.is_some()
             || self.delivery.is_some()
-            || !self.lane.long.is_empty()
+            || !self.edge.long_responses.is_empty()
             || !self.aborted_uploads.is_empty()
         {
             return Nanos(0);
         }
         let maintainer =
-            self.maintainer.as_ref().map_or(Nanos::MAX, |maintainer| maintainer.due(&self.lane.config));
-        self.lane.renewals.due().min(self.lane.refreshes.due()).min(maintainer)
+            self.maintainer.as_ref().map_or(Nanos::MAX, |maintainer| maintainer.deadline(&self.edge.config));
+        self.edge.renewals.deadline().min(self.edge.refreshes.deadline()).min(maintainer)
     }
 
-    fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Session>) {
-        if self.lane.renewals.due() <= now {
-            crowd.speak(|cx| self.lane.renewals.write(cx));
+    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
+        if self.edge.renewals.deadline() <= now {
+            sessions.with_door_context(|cx| self.edge.renewals.flush(cx));
         }
-        if self.lane.refreshes.due() <= now {
-            let round = self.lane.refreshes.round(now);
-            crowd.speak(|cx| round.iter().for_each(|(_, timer)| cx.touch(RealmId::Catalog, *timer)));
+        if self.edge.refreshes.deadline() <= now {
+            let round = self.edge.refreshes.take_round(now);
+            sessions.with_door_context(|cx| {
+                round.iter().for_each(|(_, timer)| cx.keep_alive(RealmId::Catalog, *timer))
+            });
             for (conn, _) in round {
-                crowd.visit(conn, |session, cx| session.on_refresh(cx));
+                sessions.with_session(conn, |session, cx| session.on_refresh(cx));
             }
         }
         for id in self.aborted_uploads.drain(..) {
-            crowd.speak(|cx| {
-                cx.write(&write(STAGE), 0, |out| put_stage(out, id, GIVEN_UP, &[]));
+            sessions.with_door_context(|cx| {
+                cx.write(&catalog_write(STAGE_RESTORE), 0, |out| {
+                    encode_stage_restore(out, id, ABORT_RESTORE, &[])
+                });
             });
         }
-        self.continue_long(crowd);
+        self.continue_long_responses(sessions);
         if let Some(maintainer) =
-            self.maintainer.as_mut().filter(|maintainer| maintainer.due(&self.lane.config) <= now)
+            self.maintainer.as_mut().filter(|maintainer| maintainer.deadline(&self.edge.config) <= now)
         {
-            maintainer.on_deadline(now, &self.lane.config, crowd);
+            maintainer.on_deadline(now, &self.edge.config, sessions);
         }
-        self.answer_woken(crowd);
+        self.serve_woken(sessions);
         if self.state.is_none() {
-            self.read_state(crowd);
+            self.read_state(sessions);
         }
     }
 }

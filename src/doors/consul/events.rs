@@ -3,28 +3,28 @@
 use quorate_base::work;
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::{Event, Id};
-use quorate_realms::catalog::rules::On;
-use quorate_realms::catalog::topics::{Notice, Topic};
-use quorate_realms::catalog::{State, uuid};
+use quorate_realms::catalog::rules::Resource;
+use quorate_realms::catalog::topics::{Notification, Topic};
+use quorate_realms::catalog::{State, format_uuid};
 use quorate_wire::pattern;
 
 use crate::context::Context;
-use crate::json::{Object, put_base64, put_list};
-use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::error::ApiError;
+use crate::json::{ObjectWriter, put_base64, put_list};
+use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
 use crate::progress::{Progress, ReadResult, ready};
-use crate::refusal::Refused;
 use crate::reply::Reply;
 use crate::request::Request;
 
 /// The maximum size of an event's name, payload and filters. This is the limit of Consul's gossip.
 const EVENT_MAX: usize = 512;
-/// The work that one list may spend on the filters of its events.
-const WORK_MAX: usize = 32 * work::TURN;
+/// The maximum work that one list request may spend on evaluating event filters.
+const WORK_MAX: usize = 32 * work::TURN_BUDGET;
 
 /// `time` is 0 in the response to `fire`, which does not know the event's index.
-fn put(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
-    let mut object = Object::begin(out);
-    object.text("ID", &event.id.try_into().map(uuid).unwrap_or_default());
+fn put_event(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
+    let mut object = ObjectWriter::begin(out);
+    object.text("ID", &event.id.try_into().map(format_uuid).unwrap_or_default());
     object.text("Name", event.name);
     object.fields(event.body);
     object.text("NodeFilter", event.node);
@@ -36,21 +36,22 @@ fn put(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
 }
 
 /// Validates the request and calls `f` with the event that it describes.
-fn with_event<T>(request: &Request, id: &Id, f: impl FnOnce(&Event<'_>) -> T) -> Result<T, Refused> {
-    let name = request.name("Missing name")?;
+fn with_event<T>(request: &Request, id: &Id, f: impl FnOnce(&Event<'_>) -> T) -> Result<T, ApiError> {
+    let name = request.required_name("Missing name")?;
     let [node, service, tag] = ["node", "service", "tag"].map(|name| request.param(name).unwrap_or_default());
     if !tag.is_empty() && service.is_empty() {
-        return Err(Refused::new(400, "Cannot provide tag filter without service filter"));
+        return Err(ApiError::new(400, "Cannot provide tag filter without service filter"));
     }
     let size = name.len() + request.body.len() + node.len() + service.len() + tag.len();
     if size > EVENT_MAX {
         let text = format!(
             "error broadcasting event: user event exceeds configured limit of {EVENT_MAX} bytes before encoding"
         );
-        return Err(Refused::new(500, text));
+        return Err(ApiError::new(500, text));
     }
     for (kind, text) in [("node", &node), ("service", &service), ("tag", &tag)] {
-        pattern::compile(text).map_err(|why| Refused::new(500, format!("Invalid {kind} filter: {why}")))?;
+        pattern::compile(text)
+            .map_err(|error| ApiError::new(500, format!("Invalid {kind} filter: {error}")))?;
     }
     let mut body = br#""Payload":"#.to_vec();
     match request.body.is_empty() {
@@ -63,75 +64,77 @@ fn with_event<T>(request: &Request, id: &Id, f: impl FnOnce(&Event<'_>) -> T) ->
 }
 
 pub fn fire(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let id = ops.fresh;
-    with_event(request, &id, |event| ops.push(&Op::Fire(*event)))?;
-    Ok(Plan::Commit(fired))
+    let id = ops.new_id;
+    with_event(request, &id, |event| ops.push(&Op::FireEvent(*event)))?;
+    Ok(WritePlan::Commit(respond_fired))
 }
 
-fn fired(request: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+fn respond_fired(request: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     applied.check("")?;
     let id = applied.body.last_chunk().copied().unwrap_or_default();
-    let _ = with_event(request, &id, |event| put(&mut reply.body, event, 0));
+    let _ = with_event(request, &id, |event| put_event(&mut reply.body, event, 0));
     Ok(())
 }
 
 /// Whether the event's filters match the client's node and one of that node's services.
-fn is_for(
+fn matches_host(
     event: &Event<'_>,
     request: &Request,
     context: &Context<'_>,
     state: &State,
-    spent: &mut usize,
+    work_done: &mut usize,
 ) -> bool {
     if event.node.is_empty() && event.service.is_empty() {
         return true;
     }
     let host = context.host(request, state);
-    let fits = |text: &str, value: &str| pattern::compile(text).is_ok_and(|found| found.is_match(value));
+    let is_match = |text: &str, value: &str| pattern::compile(text).is_ok_and(|regex| regex.is_match(value));
     let has_tag = |tags: &str| {
         let tags: Vec<String> = serde_json::from_str(tags).unwrap_or_default();
-        event.tag.is_empty() || tags.iter().any(|has| fits(event.tag, has))
+        event.tag.is_empty() || tags.iter().any(|tag| is_match(event.tag, tag))
     };
-    fits(event.node, &host.name)
+    is_match(event.node, &host.name)
         && (event.service.is_empty()
-            || state.services_of(&host.name).any(|one| {
-                *spent += work::RECORD + 8 * (one.id.len() + one.tags.len());
-                *spent > WORK_MAX || fits(event.service, one.id) && has_tag(one.tags)
+            || state.node_services(&host.name).any(|service| {
+                *work_done += work::RECORD_COST + 8 * (service.id.len() + service.tags.len());
+                *work_done > WORK_MAX || is_match(event.service, service.id) && has_tag(service.tags)
             }))
 }
 
 /// Compiles one filter of a stored event that this thread has not cached. Returns false if there is none.
 pub fn compile_next(state: &State) -> bool {
-    let built = pattern::built();
+    let compiled_count = pattern::compile_count();
     let filters = state.events().flat_map(|event| [event.node, event.service, event.tag]);
     filters.filter(|text| !text.is_empty()).any(|text| {
         let _ = pattern::compile(text);
-        pattern::built() != built
+        pattern::compile_count() != compiled_count
     })
 }
 
-/// The index is derived from the newest event's id, so it is not monotonic. A blocking query waits for any other index.
+/// Lists recent events. The index is derived from the newest event's id and is not monotonic, so a blocking query waits until the
+/// index differs.
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.param("name").unwrap_or_default();
     let is_selected = |event: &Event<'_>| {
         // A filter costs time even if it rejects the event.
-        reply.work += work::RECORD * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
+        reply.work +=
+            work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
-            && context.can_read(On::Event, event.name)
-            && is_for(event, request, context, state, &mut reply.work)
+            && context.can_read(Resource::Event, event.name)
+            && matches_host(event, request, context, state, &mut reply.work)
     };
-    let all: Vec<Event<'_>> = state.events().filter(is_selected).collect();
+    let events: Vec<Event<'_>> = state.events().filter(is_selected).collect();
     if reply.work > WORK_MAX {
-        return Err(Refused::new(
+        return Err(ApiError::new(
             500,
             "too many events filter on too many services of this node; select events with ?name",
         ));
     }
-    let index = all.last().map_or(1, |event| {
+    let index = events.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
-        halves.fold(0, |one, other| one ^ other)
+        halves.fold(0, |acc, half| acc ^ half)
     });
-    ready!(reply.block_on_unordered(request, index, &[Notice::Topic(Topic::Events as u8)]));
-    put_list(&mut reply.body, &all, |out, event| put(out, event, event.create));
+    ready!(reply.block_on_unordered(request, index, &[Notification::Topic(Topic::Events as u8)]));
+    put_list(&mut reply.body, &events, |out, event| put_event(out, event, event.create));
     Ok(Progress::Done)
 }

@@ -1,4 +1,4 @@
-//! The queue that carries probe results from the probing threads to lane 0.
+//! The queue that carries probe results from the probe threads to edge 0.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex};
@@ -14,44 +14,44 @@ pub struct ProbeResult {
 }
 
 #[derive(Debug, Default)]
-pub struct Inbox {
-    /// The results, and whether the lane has been woken for the newest one.
-    all: Mutex<(Vec<ProbeResult>, bool)>,
-    any: AtomicBool,
-    wake: Condvar,
+pub struct ProbeInbox {
+    /// The results, and whether the edge has been woken for the newest result.
+    state: Mutex<(Vec<ProbeResult>, bool)>,
+    has_results: AtomicBool,
+    result_ready: Condvar,
 }
 
-impl Inbox {
-    pub fn put(&self, found: ProbeResult) {
-        let mut all = self.all.lock().expect("no thread panics while holding the lock");
-        all.0.push(found);
-        all.1 = false;
-        self.any.store(true, Ordering::Release);
-        self.wake.notify_one();
+impl ProbeInbox {
+    pub fn push(&self, result: ProbeResult) {
+        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        state.0.push(result);
+        state.1 = false;
+        self.has_results.store(true, Ordering::Release);
+        self.result_ready.notify_one();
     }
 
-    pub fn has_any(&self) -> bool {
-        self.any.load(Ordering::Acquire)
+    pub fn has_results(&self) -> bool {
+        self.has_results.load(Ordering::Acquire)
     }
 
-    /// Removes up to `most` results, oldest first.
-    pub fn take(&self, most: usize) -> Vec<ProbeResult> {
-        if !self.has_any() {
+    /// Removes up to `limit` results, oldest first.
+    pub fn take(&self, limit: usize) -> Vec<ProbeResult> {
+        if !self.has_results() {
             return Vec::new();
         }
-        let mut all = self.all.lock().expect("no thread panics while holding the lock");
-        let most = most.min(all.0.len());
-        let rest = all.0.split_off(most);
-        self.any.store(!rest.is_empty(), Ordering::Release);
-        std::mem::replace(&mut all.0, rest)
+        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        let limit = limit.min(state.0.len());
+        let rest = state.0.split_off(limit);
+        self.has_results.store(!rest.is_empty(), Ordering::Release);
+        std::mem::replace(&mut state.0, rest)
     }
 
-    /// Blocks until there is a result for which the lane has not been woken.
+    /// Blocks until there is a result for which the edge has not been woken.
     pub fn wait(&self) {
-        let mut all = self.all.lock().expect("no thread panics while holding the lock");
-        while all.1 || all.0.is_empty() {
-            all = self.wake.wait(all).expect("no thread panics while holding the lock");
+        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        while state.1 || state.0.is_empty() {
+            state = self.result_ready.wait(state).expect("no thread panics while holding the lock");
         }
-        all.1 = true;
+        state.1 = true;
     }
 }

@@ -2,19 +2,19 @@
 
 use serde_json::Value;
 
-pub use quorate_wire::http1::put_number;
+pub use quorate_wire::http1::put_decimal;
 pub use quorate_wire::json::put_base64;
 
 /// Writes a JSON object field by field.
-pub struct Object<'a> {
+pub struct ObjectWriter<'a> {
     pub out: &'a mut Vec<u8>,
     is_first: bool,
 }
 
-impl<'a> Object<'a> {
-    pub fn begin(out: &'a mut Vec<u8>) -> Object<'a> {
+impl<'a> ObjectWriter<'a> {
+    pub fn begin(out: &'a mut Vec<u8>) -> ObjectWriter<'a> {
         out.push(b'{');
-        Object { out, is_first: true }
+        ObjectWriter { out, is_first: true }
     }
 
     pub fn end(self) {
@@ -22,7 +22,7 @@ impl<'a> Object<'a> {
     }
 
     /// Starts a field. The caller appends the value.
-    pub fn name(&mut self, name: &str) -> &mut Vec<u8> {
+    pub fn field(&mut self, name: &str) -> &mut Vec<u8> {
         if !std::mem::replace(&mut self.is_first, false) {
             self.out.push(b',');
         }
@@ -32,20 +32,20 @@ impl<'a> Object<'a> {
     }
 
     pub fn text(&mut self, name: &str, text: &str) {
-        put_text(self.name(name), text);
+        put_text(self.field(name), text);
     }
 
     pub fn number(&mut self, name: &str, number: u64) {
-        put_number(self.name(name), number);
+        put_decimal(self.field(name), number);
     }
 
-    pub fn bool(&mut self, name: &str, yes: bool) {
-        self.name(name).extend_from_slice(if yes { b"true" } else { b"false" });
+    pub fn bool(&mut self, name: &str, value: bool) {
+        self.field(name).extend_from_slice(if value { b"true" } else { b"false" });
     }
 
     /// Adds a field whose value is already encoded.
     pub fn raw(&mut self, name: &str, json: &str) {
-        self.name(name).extend_from_slice(json.as_bytes());
+        self.field(name).extend_from_slice(json.as_bytes());
     }
 
     /// Adds encoded, comma-separated fields.
@@ -60,18 +60,18 @@ impl<'a> Object<'a> {
     }
 }
 
-/// Writes an array, calling `each` to write every element.
+/// Writes an array, calling `write_item` to write every element.
 pub fn put_list<T>(
     out: &mut Vec<u8>,
-    all: impl IntoIterator<Item = T>,
-    mut each: impl FnMut(&mut Vec<u8>, T),
+    items: impl IntoIterator<Item = T>,
+    mut write_item: impl FnMut(&mut Vec<u8>, T),
 ) {
     out.push(b'[');
-    for (nth, one) in all.into_iter().enumerate() {
-        if nth > 0 {
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
             out.push(b',');
         }
-        each(out, one);
+        write_item(out, item);
     }
     out.push(b']');
 }
@@ -80,11 +80,11 @@ pub fn put_list<T>(
 pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
     let mut rest = text;
-    while let Some(at) =
+    while let Some(offset) =
         rest.find(|c: char| c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}'))
     {
-        out.extend_from_slice(&rest.as_bytes()[..at]);
-        let special = rest[at..].chars().next().expect("it was just found");
+        out.extend_from_slice(&rest.as_bytes()[..offset]);
+        let special = rest[offset..].chars().next().expect("it was just found");
         match special {
             '"' => out.extend_from_slice(b"\\\""),
             '\\' => out.extend_from_slice(b"\\\\"),
@@ -95,7 +95,7 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
             '\u{c}' => out.extend_from_slice(b"\\f"),
             other => out.extend_from_slice(format!("\\u{:04x}", other as u32).as_bytes()),
         }
-        rest = &rest[at + special.len_utf8()..];
+        rest = &rest[offset + special.len_utf8()..];
     }
     out.extend_from_slice(rest.as_bytes());
     out.push(b'"');
@@ -104,25 +104,25 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
 pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::String(text) => put_text(out, text),
-        Value::Array(all) => put_list(out, all, put_value),
+        Value::Array(items) => put_list(out, items, put_value),
         Value::Object(fields) => {
-            let mut object = Object::begin(out);
-            fields.iter().for_each(|(name, value)| put_value(object.name(name), value));
+            let mut object = ObjectWriter::begin(out);
+            fields.iter().for_each(|(name, value)| put_value(object.field(name), value));
             object.end();
         }
-        plain => out.extend_from_slice(plain.to_string().as_bytes()),
+        scalar => out.extend_from_slice(scalar.to_string().as_bytes()),
     }
 }
 
-/// Estimates the memory of the parsed form of `json`, without its strings. It can be a hundred times the length.
+/// Estimates the memory that `json` needs once parsed, excluding strings. The result can be a hundred times the input length.
 pub fn parsed_size(json: &[u8]) -> usize {
-    let (mut size, mut in_text, mut is_escaped) = (0, false, false);
+    let (mut size, mut in_string, mut is_escaped) = (0, false, false);
     for &byte in json {
         match byte {
-            _ if in_text => {
-                (in_text, is_escaped) = (byte != b'"' || is_escaped, byte == b'\\' && !is_escaped)
+            _ if in_string => {
+                (in_string, is_escaped) = (byte != b'"' || is_escaped, byte == b'\\' && !is_escaped)
             }
-            b'"' => in_text = true,
+            b'"' => in_string = true,
             b'{' => size += 640,
             b'[' => size += 128,
             b',' | b':' => size += 64,
@@ -132,48 +132,48 @@ pub fn parsed_size(json: &[u8]) -> usize {
     size
 }
 
-/// Indentation may add this many bytes, plus twice the length of the input. Lines beyond that are joined, because deeply nested
-/// JSON would grow several hundred times.
-const FREE_INDENT: usize = 64 << 10;
+/// Indentation may add this many bytes, plus twice the input length. Beyond that, line breaks are omitted, because deeply nested
+/// JSON would otherwise grow several hundredfold.
+const INDENT_BUDGET: usize = 64 << 10;
 
 /// Indents JSON for `?pretty`. The input may arrive in parts.
 #[derive(Default)]
-pub struct Indent {
+pub struct Indenter {
     depth: usize,
-    in_text: bool,
+    in_string: bool,
     is_escaped: bool,
     /// The previous byte was an opening bracket.
-    is_open: bool,
-    /// The bytes of input so far, and of the indentation added to them.
-    read: usize,
-    added: usize,
+    after_open_bracket: bool,
+    input_bytes: usize,
+    added_bytes: usize,
 }
 
-impl Indent {
+impl Indenter {
     pub fn put(&mut self, json: &[u8], is_last: bool, out: &mut Vec<u8>) {
-        self.read += json.len();
+        self.input_bytes += json.len();
         for &byte in json {
-            if self.in_text {
-                (self.in_text, self.is_escaped) =
+            if self.in_string {
+                (self.in_string, self.is_escaped) =
                     (byte != b'"' || self.is_escaped, byte == b'\\' && !self.is_escaped);
                 out.push(byte);
                 continue;
             }
-            let is_empty = std::mem::take(&mut self.is_open);
-            let ends = matches!(byte, b'}' | b']');
-            self.depth -= usize::from(ends);
-            if is_empty != ends {
+            let follows_open_bracket = std::mem::take(&mut self.after_open_bracket);
+            let is_closing = matches!(byte, b'}' | b']');
+            self.depth -= usize::from(is_closing);
+            // Break the line after an opening bracket and before a closing one, except in `[]` and `{}`.
+            if follows_open_bracket != is_closing {
                 self.begin_line(out);
             }
             out.push(byte);
             match byte {
                 b'{' | b'[' => {
                     self.depth += 1;
-                    self.is_open = true;
+                    self.after_open_bracket = true;
                 }
                 b',' => self.begin_line(out),
                 b':' => out.push(b' '),
-                _ => self.in_text = byte == b'"',
+                _ => self.in_string = byte == b'"',
             }
         }
         if is_last {
@@ -182,10 +182,10 @@ impl Indent {
     }
 
     fn begin_line(&mut self, out: &mut Vec<u8>) {
-        if self.added > FREE_INDENT + 2 * self.read {
+        if self.added_bytes > INDENT_BUDGET + 2 * self.input_bytes {
             return;
         }
-        self.added += 1 + 4 * self.depth;
+        self.added_bytes += 1 + 4 * self.depth;
         out.push(b'\n');
         out.resize(out.len() + 4 * self.depth, b' ');
     }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_escaped_as_go_does_it() {
+    fn strings_are_escaped_like_go() {
         let mut out = Vec::new();
         put_text(&mut out, "a<b>&\"\\\u{2028}\n\u{1}ü");
         assert_eq!(String::from_utf8(out).unwrap(), "\"a\\u003cb\\u003e\\u0026\\\"\\\\\\u2028\\n\\u0001ü\"");
@@ -206,7 +206,7 @@ mod tests {
     fn deep_nesting_does_not_multiply_pretty_output() {
         let json = format!("{}{}0{}", "[".repeat(120), "0,".repeat(50_000), "]".repeat(120));
         let mut out = Vec::new();
-        Indent::default().put(json.as_bytes(), true, &mut out);
+        Indenter::default().put(json.as_bytes(), true, &mut out);
         assert!(out.len() < 4 * json.len(), "{} bytes", out.len());
         out.retain(|byte| !byte.is_ascii_whitespace());
         assert!(out == json.as_bytes());
@@ -217,11 +217,11 @@ mod tests {
         let json = br#"[{"A":"x,{\"}","B":[],"C":{}}]"#;
         let pretty =
             "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": {}\n    }\n]\n";
-        for cut in 0..json.len() {
-            let (mut indent, mut out) = (Indent::default(), Vec::new());
-            indent.put(&json[..cut], false, &mut out);
-            indent.put(&json[cut..], true, &mut out);
-            assert_eq!(String::from_utf8(out).unwrap(), pretty, "cut at {cut}");
+        for split in 0..json.len() {
+            let (mut indenter, mut out) = (Indenter::default(), Vec::new());
+            indenter.put(&json[..split], false, &mut out);
+            indenter.put(&json[split..], true, &mut out);
+            assert_eq!(String::from_utf8(out).unwrap(), pretty, "cut at {split}");
         }
     }
 }

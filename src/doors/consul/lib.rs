@@ -1,16 +1,16 @@
 //! The Consul door: Consul's HTTP API and DNS interface, served from the catalog realm. This crate does no I/O.
 //!
-//! Start with [`Consul`], which implements `Door` for one edge lane, and with [`routes::ROUTES`], which lists every endpoint with
-//! its handler. [`Server`] holds the node's settings, and [`dns`] is a second door on the same catalog. The `README.md` in this
+//! Start with [`Consul`], which implements `Door` for one edge, and with [`routes::ROUTES`], which lists every endpoint with its
+//! handler. [`Server`] holds the node's settings, and [`dns`] is a second door on the same catalog. The `README.md` in this
 //! directory explains how to add an endpoint and lists the differences from Consul.
 //!
 //! # The path of a request
 //!
 //! 1. A [`Session`] parses the bytes into a `Request` and finds its route.
 //! 2. If necessary, the session reads the catalog at the requested consistency level. The result is an immutable `State`.
-//! 3. `rights::admit` resolves the caller's token into a `Context`, and the session calls the handler.
+//! 3. `permissions::authorize` resolves the caller's token into a `Context`, and the session calls the handler.
 //! 4. A read handler fills a `Reply` and returns a `Progress`: done, wait for a change, or continue in the next turn. A write
-//!    handler fills `Ops` and returns a `Plan`, usually to commit them. Either may fail with `Refused`.
+//!    handler fills `Ops` and returns a `WritePlan`, usually to commit them. Either may fail with an `ApiError`.
 //!
 //! # Layers
 //!
@@ -20,19 +20,20 @@
 //! |---|---|
 //! | doors | `server`, `door`, `dns`; `local`: the registrations of a client agent |
 //! | connections | `session` |
-//! | work shared by a lane | `lane`, `waits` (blocking queries), `long`, `renewals`, `refreshes`, `probes` (health checks) |
+//! | work shared by an edge | `edge`, `blocking_queries`, `long_response`, `renewals`, `refreshes`, `probes` (health checks) |
 //! | route table | `routes` |
 //! | handlers | `kv`, `txn`, `sessions`, `catalog`, `health`, `coordinates`, `events`, `agent`, `operator`, `status` |
-//! | | `acl`, `tokens`, `policies`, `identities`, `methods`, `login`, `claims`, `archive`, `absent` |
-//! | | `queries`, `execute`, `prepared`, `query_rights`, `query_templates` |
-//! | support for handlers | `rights`, `host`, `lists`, `rows` (filters), `definitions` (of checks) |
+//! | | `acl`, `tokens`, `policies`, `identities`, `auth_methods`, `login`, `claims`, `archive`, `unsupported` |
+//! | | `queries`, `execute`, `prepared`, `query_permissions`, `query_templates` |
+//! | support for handlers | `permissions`, `host`, `lists`, `filter_fields`, `definitions` (of checks) |
 //! | requests and responses | `request`, `context`, `reply`, `ops`, `progress`, `cursor`, `log_tail` |
-//! | basic types | `config`, `datacenters`, `secrets`, `inbox`, `refusal`, `json`, `shapes` (schemas), `records` |
+//! | basic types | `config`, `datacenters`, `secrets`, `inbox`, `error`, `json`, `schema`, `records` |
 
-mod absent;
 mod acl;
 mod agent;
 pub mod archive;
+mod auth_methods;
+mod blocking_queries;
 mod catalog;
 mod claims;
 mod config;
@@ -43,53 +44,52 @@ pub mod datacenters;
 mod definitions;
 pub mod dns;
 mod door;
+mod edge;
+mod error;
 mod events;
 mod execute;
+mod filter_fields;
 mod health;
 mod host;
 mod identities;
 mod inbox;
 mod json;
 mod kv;
-mod lane;
 mod lists;
 pub mod local;
 mod log_tail;
 mod login;
-mod long;
-mod methods;
+mod long_response;
 mod operator;
 mod ops;
+pub mod permissions;
 mod policies;
 mod pool;
 mod prepared;
 mod probes;
 mod progress;
 mod queries;
-mod query_rights;
+mod query_permissions;
 mod query_templates;
 mod records;
 mod refreshes;
-mod refusal;
 mod renewals;
 mod reply;
 mod request;
-pub mod rights;
 pub mod routes;
-mod rows;
+mod schema;
 pub mod secrets;
 mod server;
 mod session;
 mod sessions;
-mod shapes;
 mod status;
 mod tokens;
 mod txn;
-mod waits;
+mod unsupported;
 
-pub use config::{Config, VERSION, World};
+pub use config::{Config, ProcessHooks, VERSION};
 pub use door::Consul;
-pub use host::usual_name;
+pub use host::default_node_name;
 pub use quorate_realms::catalog::LEVEL;
-pub use server::{Args, IN_TLS, LISTENER, Server};
+pub use server::{Args, LISTENER, Server, TLS_LISTENER};
 pub use session::Session;

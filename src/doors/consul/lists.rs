@@ -7,97 +7,104 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use quorate_realms::catalog::State;
-use quorate_realms::catalog::tables::{Place, key};
+use quorate_realms::catalog::tables::{TableId, key};
 use quorate_state::Table;
 use quorate_wire::filter::{Fields, Filter};
 
-use crate::cursor::{ListCursor, Rank, Sorted};
+use crate::cursor::{ListCursor, Rank, SortedRow};
+use crate::error::ApiError;
 use crate::json::put_text;
 use crate::progress::{Progress, ReadResult};
-use crate::refusal::Refused;
 use crate::reply::Reply;
 use crate::request::Request;
 
 /// The number of records rendered in one turn. A row may read a few related records.
-const ROWS: usize = 250;
+const ROWS_PER_TURN: usize = 250;
 /// The number of records scanned in one turn when no rows are rendered.
-pub const SCANS: usize = 1_000;
+pub const SCANS_PER_TURN: usize = 1_000;
 /// A turn starts no further row after this many bytes.
-pub const BYTES: usize = 64 << 10;
-/// The work of one slice of a list. A slice takes time even if a filter rejects all its rows.
-pub const SLICE_WORK: usize = quorate_base::work::TURN / 4;
+pub const BYTES_PER_TURN: usize = 64 << 10;
+/// The turn budget charged for one slice of a list, even if a filter rejects all its rows.
+pub const SLICE_WORK: usize = quorate_base::work::TURN_BUDGET / 4;
 
 /// The records of a table whose keys have a given prefix.
-pub struct Source<'a> {
+pub struct ListSource<'a> {
     table: &'a Table,
-    start: Vec<u8>,
+    prefix: Vec<u8>,
     /// The position of the node's name among the parts of a key.
-    node: usize,
+    node_position: usize,
     /// The first key of the page. Empty starts at the beginning.
-    from: Vec<u8>,
+    start_key: Vec<u8>,
     limit: Option<u64>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> ListSource<'a> {
     /// Selects the records whose composite keys start with `names`.
-    pub fn named(state: &'a State, place: Place, names: &[&str]) -> Source<'a> {
-        let start = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
-        Source {
-            table: state.table(place),
-            start,
-            node: usize::from(place == Place::Instances),
-            from: Vec::new(),
+    pub fn by_names(state: &'a State, table: TableId, names: &[&str]) -> ListSource<'a> {
+        let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
+        ListSource {
+            table: state.table(table),
+            prefix,
+            node_position: usize::from(table == TableId::Instances),
+            start_key: Vec::new(),
             limit: None,
         }
     }
 
     /// The name of a record's node, in lower case.
-    pub fn node<'b>(&self, place: &'b [u8]) -> &'b str {
-        let name = place.split(|byte| *byte == 0).nth(self.node).unwrap_or_default();
+    pub fn node_name<'b>(&self, row_key: &'b [u8]) -> &'b str {
+        let name = row_key.split(|byte| *byte == 0).nth(self.node_position).unwrap_or_default();
         std::str::from_utf8(name).unwrap_or_default()
     }
 
     /// Selects the entries of the key-value store under `prefix`.
-    pub fn keys(state: &'a State, prefix: &[u8]) -> Source<'a> {
-        let start = prefix.to_vec();
-        Source { table: state.table(Place::Keys), start, node: 0, from: Vec::new(), limit: None }
+    pub fn keys(state: &'a State, prefix: &[u8]) -> ListSource<'a> {
+        let prefix = prefix.to_vec();
+        ListSource {
+            table: state.table(TableId::Keys),
+            prefix,
+            node_position: 0,
+            start_key: Vec::new(),
+            limit: None,
+        }
     }
 
-    /// Restricts the list to at most `limit` rows, starting at the key `from`.
-    pub fn part(self, from: Vec<u8>, limit: Option<u64>) -> Source<'a> {
-        Source { from, limit, ..self }
+    /// Restricts the list to at most `limit` rows, starting at `start_key`.
+    pub fn page(self, start_key: Vec<u8>, limit: Option<u64>) -> ListSource<'a> {
+        ListSource { start_key, limit, ..self }
     }
 }
 
 impl ListCursor {
-    /// Renders the rows of one record. Returns the prefix to skip, if `row` set one.
+    /// Renders the rows of one record. Returns the prefix to skip, if `render` set one.
     fn add(
         &mut self,
         out: &mut Vec<u8>,
         key: &[u8],
         record: &[u8],
-        row: &mut impl FnMut(&mut Rows<'_>, &[u8], &[u8]),
+        render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
     ) -> Option<Vec<u8>> {
-        let ListCursor { rows: count, filter, tried, tags, .. } = self;
-        let mut rows = Rows { out, count, filter: filter.as_ref(), tried, tags, skip_prefix: None };
-        row(&mut rows, key, record);
+        let ListCursor { row_count: count, filter, matched_bytes, tags, .. } = self;
+        let mut rows =
+            RowWriter { out, count, filter: filter.as_ref(), matched_bytes, tags, skip_prefix: None };
+        render(&mut rows, key, record);
         rows.skip_prefix
     }
 }
 
 /// Collects the rows of one record. A record may produce any number of rows.
-pub struct Rows<'a> {
+pub struct RowWriter<'a> {
     out: &'a mut Vec<u8>,
     count: &'a mut u64,
     filter: Option<&'a Filter>,
-    tried: &'a mut usize,
+    matched_bytes: &'a mut usize,
     /// Tags by service name, accumulated over several records that share one row.
     pub tags: &'a mut BTreeMap<String, BTreeSet<String>>,
     /// If set, the list skips all remaining records with this key prefix.
     pub skip_prefix: Option<Vec<u8>>,
 }
 
-impl Rows<'_> {
+impl RowWriter<'_> {
     pub fn add(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.put(None, write);
     }
@@ -107,7 +114,7 @@ impl Rows<'_> {
         self.put(Some(name), write);
     }
 
-    /// Whether the filter accepts this row, which is not added.
+    /// Tests a row against the filter without adding it.
     pub fn accepts(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let (length, count) = (self.out.len(), *self.count);
         if self.filter.is_some() {
@@ -117,7 +124,7 @@ impl Rows<'_> {
         std::mem::replace(self.count, count) > count || self.filter.is_none()
     }
 
-    /// Like `add_named`, for a row that sums up others that `accepts` has judged.
+    /// Like `add_named`, but bypasses the filter. Use it for a row that aggregates rows already tested with `accepts`.
     pub fn add_summary(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
         let filter = self.filter.take();
         self.put(Some(name), write);
@@ -125,7 +132,7 @@ impl Rows<'_> {
     }
 
     fn put(&mut self, name: Option<&str>, write: impl FnOnce(&mut Vec<u8>)) {
-        let before = self.out.len();
+        let rollback_len = self.out.len();
         if *self.count > 0 {
             self.out.push(b',');
         }
@@ -135,20 +142,20 @@ impl Rows<'_> {
         }
         let start = self.out.len();
         write(self.out);
-        let fits = |filter: &Filter| {
-            *self.tried += filter.cost * (self.out.len() - start);
-            filter.fits(&serde_json::from_slice(&self.out[start..]).unwrap_or_default())
+        let is_match = |filter: &Filter| {
+            *self.matched_bytes += filter.cost * (self.out.len() - start);
+            filter.matches(&serde_json::from_slice(&self.out[start..]).unwrap_or_default())
         };
-        match self.filter.is_none_or(fits) {
+        match self.filter.is_none_or(is_match) {
             true => *self.count += 1,
-            false => self.out.truncate(before),
+            false => self.out.truncate(rollback_len),
         }
     }
 }
 
-/// The smallest key above all keys with the prefix `start`. Empty if there is none.
-pub fn prefix_end(start: &[u8]) -> Vec<u8> {
-    let mut end = start.to_vec();
+/// The smallest key above all keys that start with `prefix`. Empty if there is none.
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
     while end.last() == Some(&0xff) {
         end.pop();
     }
@@ -157,64 +164,66 @@ pub fn prefix_end(start: &[u8]) -> Vec<u8> {
 }
 
 impl Reply {
-    /// Writes a JSON array, calling `row` for each record. `fields` are the fields that `?filter` may refer to.
+    /// Writes a JSON array, calling `render` for each record. `fields` are the fields that `?filter` may refer to.
     pub fn list(
         &mut self,
         request: &Request,
         fields: &'static Fields,
-        source: &Source<'_>,
-        row: impl FnMut(&mut Rows<'_>, &[u8], &[u8]),
+        source: &ListSource<'_>,
+        render: impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
     ) -> ReadResult {
-        self.list_within(request, fields, source, (b"[", b"]"), row)
+        self.list_enclosed(request, fields, source, (b"[", b"]"), render)
     }
 
     /// Like `list`, but encloses the rows in `head` and `tail`.
-    pub fn list_within(
+    pub fn list_enclosed(
         &mut self,
         request: &Request,
         fields: &'static Fields,
-        source: &Source<'_>,
+        source: &ListSource<'_>,
         (head, tail): (&[u8], &[u8]),
-        mut row: impl FnMut(&mut Rows<'_>, &[u8], &[u8]),
+        mut render: impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
     ) -> ReadResult {
         let Reply { body, cursor, .. } = self;
-        if !cursor.has_begun {
+        if !cursor.has_started {
             if let Some(text) = request.param("filter").filter(|text| !text.is_empty() && !fields.is_empty())
             {
-                cursor.filter = Some(Filter::new(&text, fields).map_err(|why| Refused::new(500, why))?);
+                cursor.filter = Some(Filter::new(&text, fields).map_err(|error| ApiError::new(500, error))?);
             }
-            cursor.has_begun = true;
-            cursor.next.clone_from((&source.start).max(&source.from));
+            cursor.has_started = true;
+            cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
             body.extend_from_slice(head);
         }
-        let (mut left, mut key, begun) = (ROWS, Vec::new(), body.len() + cursor.tried);
-        let most = source.limit.unwrap_or(u64::MAX);
-        while let Some(Sorted { place, record, .. }) = cursor.sorted.get_mut(cursor.shown)
-            && cursor.rows < most
+        let (mut remaining, mut key, start_bytes) =
+            (ROWS_PER_TURN, Vec::new(), body.len() + cursor.matched_bytes);
+        let limit = source.limit.unwrap_or(u64::MAX);
+        while let Some(SortedRow { key: row_key, record, .. }) =
+            cursor.sorted_rows.get_mut(cursor.sorted_position)
+            && cursor.row_count < limit
         {
-            if left == 0 || body.len() + cursor.tried - begun >= BYTES {
+            if remaining == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
                 return Ok(Progress::Continue);
             }
-            left -= 1;
-            cursor.shown += 1;
-            let (place, record) = (std::mem::take(place), record.take());
-            let record = record.as_deref().or_else(|| source.table.get(&place));
-            record.map(|record| cursor.add(body, &place, record, &mut row));
+            remaining -= 1;
+            cursor.sorted_position += 1;
+            let (row_key, record) = (std::mem::take(row_key), record.take());
+            let record = record.as_deref().or_else(|| source.table.get(&row_key));
+            record.map(|record| cursor.add(body, &row_key, record, &mut render));
         }
         'all: while !cursor.is_sorted {
-            for (found, record) in source.table.ascend(Bound::Included(&cursor.next)) {
-                if !found.starts_with(&source.start) || cursor.rows == most {
+            for (table_key, record) in source.table.ascend(Bound::Included(&cursor.next_key)) {
+                if !table_key.starts_with(&source.prefix) || cursor.row_count == limit {
                     break 'all;
                 }
-                if left == 0 || body.len() + cursor.tried - begun >= BYTES {
-                    cursor.next = found.to_vec();
+                if remaining == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
+                    cursor.next_key = table_key.to_vec();
                     return Ok(Progress::Continue);
                 }
-                left -= 1;
-                found.copy_to(&mut key);
-                if let Some(start) = cursor.add(body, &key, record, &mut row) {
-                    cursor.next = prefix_end(&start);
-                    match cursor.next.is_empty() {
+                remaining -= 1;
+                table_key.copy_to(&mut key);
+                if let Some(prefix) = cursor.add(body, &key, record, &mut render) {
+                    cursor.next_key = prefix_end(&prefix);
+                    match cursor.next_key.is_empty() {
                         true => break 'all,
                         false => continue 'all,
                     }
@@ -227,80 +236,87 @@ impl Reply {
     }
 
     /// Orders the list by `rank` and drops records without one. Call this before `list`.
-    pub fn sort(&mut self, source: &Source<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Progress {
-        let ListCursor { next, sorted, is_sorted, .. } = &mut self.cursor;
+    pub fn sort(&mut self, source: &ListSource<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Progress {
+        let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
             return Progress::Done;
         }
-        let from = next.as_slice().max(&source.start).to_vec();
-        for (nth, (found, _)) in source.table.ascend(Bound::Included(&from)).enumerate() {
-            if !found.starts_with(&source.start) {
+        let start_key = next_key.as_slice().max(&source.prefix).to_vec();
+        for (index, (table_key, _)) in source.table.ascend(Bound::Included(&start_key)).enumerate() {
+            if !table_key.starts_with(&source.prefix) {
                 break;
             }
-            let place = found.to_vec();
-            if nth == ROWS {
-                *next = place;
+            let row_key = table_key.to_vec();
+            if index == ROWS_PER_TURN {
+                *next_key = row_key;
                 return Progress::Continue;
             }
-            sorted.extend(rank(&place).map(|rank| Sorted { rank, place, record: None }));
+            sorted_rows.extend(rank(&row_key).map(|rank| SortedRow { rank, key: row_key, record: None }));
         }
-        sorted.sort_by(|Sorted { rank: (one, first), .. }, Sorted { rank: (other, second), .. }| {
-            one.total_cmp(other).then(first.cmp(second))
-        });
+        sorted_rows.sort_by(
+            |SortedRow { rank: (distance_a, tiebreak_a), .. },
+             SortedRow { rank: (distance_b, tiebreak_b), .. }| {
+                distance_a.total_cmp(distance_b).then(tiebreak_a.cmp(tiebreak_b))
+            },
+        );
         *is_sorted = true;
         Progress::Done
     }
 
     /// Adds rows that are not in the table, each with its rank, key and data. Call this before `sort`.
-    pub fn sort_also(&mut self, others: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
-        let ListCursor { next, sorted, is_sorted, .. } = &mut self.cursor;
-        if next.is_empty() && !*is_sorted {
-            let all = others.map(|(rank, place, record)| Sorted { rank, place, record: Some(record) });
-            *sorted = all.collect();
+    pub fn add_extra_rows(&mut self, extra_rows: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
+        let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
+        if next_key.is_empty() && !*is_sorted {
+            let rows = extra_rows.map(|(rank, row_key, record)| SortedRow {
+                rank,
+                key: row_key,
+                record: Some(record),
+            });
+            *sorted_rows = rows.collect();
         }
     }
 
     /// The highest rank in a sorted list.
     pub fn last_rank(&self) -> Option<Rank> {
-        self.cursor.sorted.last().map(|last| last.rank)
+        self.cursor.sorted_rows.last().map(|last| last.rank)
     }
 
     /// Truncates a sorted list.
-    pub fn keep_first(&mut self, most: usize) {
-        self.cursor.sorted.truncate(most);
+    pub fn truncate_rows(&mut self, limit: usize) {
+        self.cursor.sorted_rows.truncate(limit);
     }
 
-    /// Scans the records and returns the largest number from `look`, and whether any record is visible. Call this before
+    /// Scans the records and returns the largest number from `inspect`, and whether any record is visible. Call this before
     /// `list`. Returns `None` if the scan must continue in the next turn.
-    pub fn largest(
+    pub fn scan_max_index(
         &mut self,
-        source: &Source<'_>,
-        look: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
+        source: &ListSource<'_>,
+        inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
     ) -> Option<(u64, bool)> {
-        let ListCursor { next, largest, is_seen, is_measured, .. } = &mut self.cursor;
+        let ListCursor { next_key, max_index, has_visible, is_measured, .. } = &mut self.cursor;
         if *is_measured {
-            return Some((*largest, *is_seen));
+            return Some((*max_index, *has_visible));
         }
-        let (from, mut key) = (next.as_slice().max(&source.start).to_vec(), Vec::new());
-        for (nth, (found, record)) in source.table.ascend(Bound::Included(&from)).enumerate() {
-            if !found.starts_with(&source.start) {
+        let (start_key, mut key) = (next_key.as_slice().max(&source.prefix).to_vec(), Vec::new());
+        for (index, (table_key, record)) in source.table.ascend(Bound::Included(&start_key)).enumerate() {
+            if !table_key.starts_with(&source.prefix) {
                 break;
             }
-            found.copy_to(&mut key);
-            if nth == SCANS {
-                *next = key;
+            table_key.copy_to(&mut key);
+            if index == SCANS_PER_TURN {
+                *next_key = key;
                 return None;
             }
-            if let Some((number, is_shown)) = look(&key, record) {
-                (*largest, *is_seen) = ((*largest).max(number), *is_seen || is_shown);
+            if let Some((number, is_visible)) = inspect(&key, record) {
+                (*max_index, *has_visible) = ((*max_index).max(number), *has_visible || is_visible);
             }
         }
         *is_measured = true;
-        Some((*largest, *is_seen))
+        Some((*max_index, *has_visible))
     }
 
     /// Whether the headers are final, so that the body written so far can be sent.
-    pub fn has_begun(&self) -> bool {
-        self.cursor.has_begun
+    pub fn has_started(&self) -> bool {
+        self.cursor.has_started
     }
 }

@@ -1,56 +1,61 @@
 //! Follows the server's log for `/v1/agent/monitor`.
 
 use quorate_base::Nanos;
-use quorate_observe::lines::{self, Line};
+use quorate_observe::recent_log::{self, LogLine};
 use quorate_wire::chunks::put_chunk;
 use tracing::Level;
 
-use crate::json::Object;
+use crate::json::ObjectWriter;
 
 /// The interval at which the log is polled.
-pub const PAUSE: Nanos = Nanos(200_000_000);
+pub const POLL_INTERVAL: Nanos = Nanos(200_000_000);
 
 /// New lines are dropped while the client has this many unread bytes.
 const UNREAD_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
 pub struct LogTail {
-    next: u64,
+    next_line: u64,
     level: Level,
-    in_json: bool,
+    is_json: bool,
 }
 
 impl LogTail {
     /// Starts at the current end of the log.
-    pub fn new(level: Level, in_json: bool) -> LogTail {
-        let (next, _) = lines::since(u64::MAX);
-        LogTail { next, level, in_json }
+    pub fn new(level: Level, is_json: bool) -> LogTail {
+        let (next_line, _) = recent_log::since(u64::MAX);
+        LogTail { next_line, level, is_json }
     }
 
     /// Appends the lines logged since the last call, as one chunk.
-    pub fn poll(&mut self, unread: usize, out: &mut Vec<u8>) {
-        let (next, all) = lines::since(self.next);
-        self.next = next;
+    pub fn poll(&mut self, unread_bytes: usize, out: &mut Vec<u8>) {
+        let (next_line, new_lines) = recent_log::since(self.next_line);
+        self.next_line = next_line;
         let mut text = Vec::new();
-        if unread < UNREAD_MAX {
-            all.iter().filter(|line| line.level <= self.level).for_each(|line| self.put(line, &mut text));
+        if unread_bytes < UNREAD_MAX {
+            new_lines
+                .iter()
+                .filter(|line| line.level <= self.level)
+                .for_each(|line| self.put_line(line, &mut text));
         }
         if !text.is_empty() {
             put_chunk(out, &text);
         }
     }
 
-    fn put(&self, Line { level, at, text }: &Line, out: &mut Vec<u8>) {
-        if self.in_json {
-            let mut object = Object::begin(out);
+    fn put_line(&self, LogLine { level, time: timestamp, text }: &LogLine, out: &mut Vec<u8>) {
+        if self.is_json {
+            let mut object = ObjectWriter::begin(out);
             object.text("@level", &level.as_str().to_ascii_lowercase());
             object.text("@message", text);
             object.text("@module", "agent");
-            object.text("@timestamp", at);
+            object.text("@timestamp", timestamp);
             object.end();
             out.push(b'\n');
         } else {
-            out.extend_from_slice(format!("{at} {:<7} agent: {text}\n", format!("[{level}]")).as_bytes());
+            out.extend_from_slice(
+                format!("{timestamp} {:<7} agent: {text}\n", format!("[{level}]")).as_bytes(),
+            );
         }
     }
 }

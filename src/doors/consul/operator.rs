@@ -3,95 +3,98 @@
 use quorate_base::{MemberChange, NodeId, Verdict};
 use quorate_realms::Member;
 use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::records::{CRITICAL, Setting};
-use quorate_realms::catalog::{HOST, State};
+use quorate_realms::catalog::records::{AutopilotConfig, CRITICAL};
+use quorate_realms::catalog::{SERF_CHECK_ID, State};
 use serde_json::Map;
 
 use crate::config::VERSION;
 use crate::context::Context;
-use crate::host::{display_address, id_of, usual_name};
-use crate::json::{Object, put_list, put_text};
-use crate::ops::{Applied, Ops, Plan, WriteResult};
+use crate::error::{ApiError, LEADERSHIP_LOST};
+use crate::host::{default_node_name, display_address, member_uuid};
+use crate::json::{ObjectWriter, put_list, put_text};
+use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult};
 use crate::progress::{Progress, ReadResult};
-use crate::refusal::{LEADERSHIP_LOST, Refused};
 use crate::reply::Reply;
 use crate::request::Request;
-use crate::shapes::{self, decode};
+use crate::schema::{self, decode};
 
 struct Server<'a> {
     id: String,
     name: String,
     member: &'a Member,
-    leads: bool,
-    answers: bool,
+    is_leader: bool,
+    is_reachable: bool,
 }
 
-fn servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
-    let standing = context.standing;
+fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
+    let cluster_view = context.cluster_view;
     let server = |member: &'a Member| {
-        let id = id_of(standing.cluster, member.node);
-        let name =
-            context.node_of(member.node, state).map_or(usual_name(member.node), |node| node.name.into());
-        let answers = state.check(&name, HOST).is_none_or(|check| check.status != CRITICAL);
-        Server { id, name, member, leads: standing.leader == Some(member.node), answers }
+        let id = member_uuid(cluster_view.cluster, member.node);
+        let name = context
+            .member_node(member.node, state)
+            .map_or(default_node_name(member.node), |node| node.name.into());
+        let is_reachable = state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
+        Server { id, name, member, is_leader: cluster_view.leader == Some(member.node), is_reachable }
     };
-    standing.members.iter().map(server).collect()
+    cluster_view.members.iter().map(server).collect()
 }
 
-/// `LastIndex` is always 0, because the door does not know the length of each server's log.
+/// Returns the Raft configuration. `LastIndex` is always 0, because the door does not know the length of each server's log.
 pub fn configuration(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let mut all = Object::begin(&mut reply.body);
-    put_list(all.name("Servers"), servers(context, state), |out, server| {
-        let mut object = Object::begin(out);
+    let mut root = ObjectWriter::begin(&mut reply.body);
+    put_list(root.field("Servers"), list_servers(context, state), |out, server| {
+        let mut object = ObjectWriter::begin(out);
         object.text("ID", &server.id);
         object.text("Node", &server.name);
         object.text("Address", display_address(server.member));
-        object.bool("Leader", server.leads);
+        object.bool("Leader", server.is_leader);
         object.text("ProtocolVersion", "3");
-        object.bool("Voter", server.member.votes);
+        object.bool("Voter", server.member.is_voter);
         object.number("LastIndex", 0);
         object.end();
     });
-    all.number("Index", 0);
-    all.end();
+    root.number("Index", 0);
+    root.end();
     Ok(Progress::Done)
 }
 
 /// Returns whether the cluster is healthy, and how many more voters may fail.
-fn health(all: &[Server<'_>]) -> (bool, u64) {
-    let voters = all.iter().filter(|server| server.member.votes).count();
-    let answering = all.iter().filter(|server| server.member.votes && server.answers).count();
-    let is_healthy = all.iter().all(|server| server.answers) && all.iter().any(|server| server.leads);
-    (is_healthy, answering.saturating_sub(voters / 2 + 1) as u64)
+fn cluster_health(servers: &[Server<'_>]) -> (bool, u64) {
+    let voters = servers.iter().filter(|server| server.member.is_voter).count();
+    let reachable_voters =
+        servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
+    let is_healthy =
+        servers.iter().all(|server| server.is_reachable) && servers.iter().any(|server| server.is_leader);
+    (is_healthy, reachable_voters.saturating_sub(voters / 2 + 1) as u64)
 }
 
-fn put_server(object: &mut Object<'_>, server: &Server<'_>, status: &str) {
+fn put_server(object: &mut ObjectWriter<'_>, server: &Server<'_>, status: &str) {
     object.text("ID", &server.id);
     object.text("Name", &server.name);
     object.text("Address", display_address(server.member));
-    object.text(status, if server.answers { "alive" } else { "failed" });
+    object.text(status, if server.is_reachable { "alive" } else { "failed" });
     object.text("Version", VERSION);
     object.text("LastContact", "0s");
     object.number("LastTerm", 0);
     object.number("LastIndex", 0);
-    object.bool("Healthy", server.answers);
+    object.bool("Healthy", server.is_reachable);
     object.text("StableSince", "0001-01-01T00:00:00Z");
 }
 
 pub fn server_health(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let all = servers(context, state);
-    let (is_healthy, spare) = health(&all);
+    let servers = list_servers(context, state);
+    let (is_healthy, failure_tolerance) = cluster_health(&servers);
     if !is_healthy {
         reply.status = 429;
     }
-    let mut object = Object::begin(&mut reply.body);
+    let mut object = ObjectWriter::begin(&mut reply.body);
     object.bool("Healthy", is_healthy);
-    object.number("FailureTolerance", spare);
-    put_list(object.name("Servers"), &all, |out, server| {
-        let mut object = Object::begin(out);
+    object.number("FailureTolerance", failure_tolerance);
+    put_list(object.field("Servers"), &servers, |out, server| {
+        let mut object = ObjectWriter::begin(out);
         put_server(&mut object, server, "SerfStatus");
-        object.bool("Leader", server.leads);
-        object.bool("Voter", server.member.votes);
+        object.bool("Leader", server.is_leader);
+        object.bool("Voter", server.member.is_voter);
         object.end();
     });
     object.end();
@@ -99,122 +102,127 @@ pub fn server_health(_: &Request, context: &Context<'_>, state: &State, reply: &
 }
 
 pub fn autopilot_state(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let all = servers(context, state);
-    let (is_healthy, spare) = health(&all);
-    let mut object = Object::begin(&mut reply.body);
+    let servers = list_servers(context, state);
+    let (is_healthy, failure_tolerance) = cluster_health(&servers);
+    let mut object = ObjectWriter::begin(&mut reply.body);
     object.bool("Healthy", is_healthy);
-    object.number("FailureTolerance", spare);
-    object.number("OptimisticFailureTolerance", spare);
-    let mut by_id = Object::begin(object.name("Servers"));
-    for server in &all {
-        let kind = if server.member.votes { "voter" } else { "non-voter" };
-        let mut one = Object::begin(by_id.name(&server.id));
-        put_server(&mut one, server, "NodeStatus");
-        one.bool("ReadReplica", false);
-        one.text("Status", if server.leads { "leader" } else { kind });
-        one.raw("Meta", r#"{"consul-network-segment":""}"#);
-        one.text("NodeType", kind);
-        one.end();
+    object.number("FailureTolerance", failure_tolerance);
+    object.number("OptimisticFailureTolerance", failure_tolerance);
+    let mut by_id = ObjectWriter::begin(object.field("Servers"));
+    for server in &servers {
+        let kind = if server.member.is_voter { "voter" } else { "non-voter" };
+        let mut entry = ObjectWriter::begin(by_id.field(&server.id));
+        put_server(&mut entry, server, "NodeStatus");
+        entry.bool("ReadReplica", false);
+        entry.text("Status", if server.is_leader { "leader" } else { kind });
+        entry.raw("Meta", r#"{"consul-network-segment":""}"#);
+        entry.text("NodeType", kind);
+        entry.end();
     }
     by_id.end();
-    object.text("Leader", all.iter().find(|server| server.leads).map_or("", |leader| &leader.id));
-    let voters = all.iter().filter(|server| server.member.votes);
-    put_list(object.name("Voters"), voters, |out, voter| put_text(out, &voter.id));
+    object.text("Leader", servers.iter().find(|server| server.is_leader).map_or("", |leader| &leader.id));
+    let voters = servers.iter().filter(|server| server.member.is_voter);
+    put_list(object.field("Voters"), voters, |out, voter| put_text(out, &voter.id));
     object.end();
     Ok(Progress::Done)
 }
 
 /// Returns the autopilot configuration. It is stored but has no effect.
 pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let default = shapes::body(shapes::AUTOPILOT, &Map::new()).unwrap_or_default();
-    let found = state.setting().unwrap_or(Setting { create: 1, modify: 1, body: &default });
-    let mut object = Object::begin(&mut reply.body);
-    object.fields(found.body);
-    object.number("CreateIndex", found.create);
-    object.number("ModifyIndex", found.modify);
+    let default = schema::normalize(schema::AUTOPILOT, &Map::new()).unwrap_or_default();
+    let config = state.autopilot_config().unwrap_or(AutopilotConfig { create: 1, modify: 1, body: &default });
+    let mut object = ObjectWriter::begin(&mut reply.body);
+    object.fields(config.body);
+    object.number("CreateIndex", config.create);
+    object.number("ModifyIndex", config.modify);
     object.end();
     Ok(Progress::Done)
 }
 
 pub fn set_autopilot(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let bad = |why: String| Refused::new(400, format!("Error parsing autopilot config: {why}"));
+    let parse_error = |error: String| ApiError::new(400, format!("Error parsing autopilot config: {error}"));
     let object = decode(&request.body)?;
-    let body = shapes::body(shapes::AUTOPILOT, &object).map_err(bad)?;
-    let cas = request.number("cas").map_err(|why| bad(why.text.into_owned()))?;
+    let body = schema::normalize(schema::AUTOPILOT, &object).map_err(parse_error)?;
+    let cas = request.number_param("cas").map_err(|error| parse_error(error.text.into_owned()))?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
-    ops.push(&Op::Setting(verb, Setting { modify: cas.unwrap_or(0), body: &body, ..Setting::default() }));
-    Ok(Plan::Commit(done))
+    ops.push(&Op::Autopilot(
+        verb,
+        AutopilotConfig { modify: cas.unwrap_or(0), body: &body, ..AutopilotConfig::default() },
+    ));
+    Ok(WritePlan::Commit(respond_cas))
 }
 
-fn done(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+fn respond_cas(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     applied.check("")?;
-    reply.put_bool(applied.done);
+    reply.put_bool(applied.succeeded);
     Ok(())
 }
 
 pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply) -> ReadResult {
-    let all = servers(context, state);
-    let mut text = format!("{} errors occurred:\n\t* {} (LAN) error: ", all.len() + 1, context.datacenter());
-    text += &format!("{0}/{0} nodes reported failure\n", all.len());
-    for server in &all {
+    let servers = list_servers(context, state);
+    let mut text =
+        format!("{} errors occurred:\n\t* {} (LAN) error: ", servers.len() + 1, context.datacenter());
+    text += &format!("{0}/{0} nodes reported failure\n", servers.len());
+    for server in &servers {
         text += &format!("\t* {}: Keyring is empty (encryption not enabled)\n", server.name);
     }
-    Err(Refused::new(500, text + "\n"))
+    Err(ApiError::new(500, text + "\n"))
 }
 
 /// Finds a member by id or by address.
-fn member(context: &Context<'_>, kind: &str, named: &str) -> Result<NodeId, Refused> {
-    let standing = context.standing;
-    let is_it = |member: &&Member| match kind {
-        "id" => id_of(standing.cluster, member.node) == named,
-        _ => display_address(member) == named,
+fn find_member(context: &Context<'_>, kind: &str, value: &str) -> Result<NodeId, ApiError> {
+    let cluster_view = context.cluster_view;
+    let is_match = |member: &&Member| match kind {
+        "id" => member_uuid(cluster_view.cluster, member.node) == value,
+        _ => display_address(member) == value,
     };
-    let found = standing.members.iter().find(is_it).map(|member| member.node);
-    found
-        .ok_or_else(|| Refused::new(500, format!("{kind} {named:?} was not found in the Raft configuration")))
+    let node = cluster_view.members.iter().find(is_match).map(|member| member.node);
+    node.ok_or_else(|| {
+        ApiError::new(500, format!("{kind} {value:?} was not found in the Raft configuration"))
+    })
 }
 
-pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberChange, Refused> {
+pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberChange, ApiError> {
     let node = match (request.param("id"), request.param("address")) {
-        (Some(id), None) => member(context, "id", &id)?,
-        (None, Some(address)) => member(context, "address", &address)?,
+        (Some(id), None) => find_member(context, "id", &id)?,
+        (None, Some(address)) => find_member(context, "address", &address)?,
         (None, None) => {
             let text =
                 "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
-            return Err(Refused::new(400, text));
+            return Err(ApiError::new(400, text));
         }
-        _ => return Err(Refused::new(400, "Must specify only one of ?id or ?address")),
+        _ => return Err(ApiError::new(400, "Must specify only one of ?id or ?address")),
     };
     Ok(MemberChange::Remove { node })
 }
 
 /// Transfers leadership to the server in `?id`, or else to any other voter.
-pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<MemberChange, Refused> {
-    let standing = context.standing;
+pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<MemberChange, ApiError> {
+    let cluster_view = context.cluster_view;
     let node = match request.param("id").filter(|id| !id.is_empty()) {
-        Some(id) => member(context, "id", &id)?,
+        Some(id) => find_member(context, "id", &id)?,
         None => {
-            let heir = |member: &&Member| member.votes && Some(member.node) != standing.leader;
-            let none = || Refused::new(500, "cannot find peer");
-            standing.members.iter().find(heir).ok_or_else(none)?.node
+            let is_candidate = |member: &&Member| member.is_voter && Some(member.node) != cluster_view.leader;
+            let no_peer_error = || ApiError::new(500, "cannot find peer");
+            cluster_view.members.iter().find(is_candidate).ok_or_else(no_peer_error)?.node
         }
     };
-    Ok(MemberChange::Lead { node })
+    Ok(MemberChange::TransferLeadership { node })
 }
 
 /// Turns the verdict on a membership change into a response.
-pub fn changed(request: &Request, verdict: Verdict, reply: &mut Reply) -> Result<(), Refused> {
-    let why = match verdict {
+pub fn respond_member_change(request: &Request, verdict: Verdict, reply: &mut Reply) -> Result<(), ApiError> {
+    let error = match verdict {
         Verdict::Done if request.route.method == "POST" => {
             reply.body.extend_from_slice(br#"{"Success":true}"#);
             return Ok(());
         }
         Verdict::Done => return Ok(()),
         Verdict::Unknown => LEADERSHIP_LOST,
-        Verdict::NoMember => "there is no such server",
+        Verdict::MemberNotFound => "there is no such server",
         Verdict::CannotLead => "the server cannot lead: it has no vote, or its log is behind",
         Verdict::NotStarted => "too few reachable servers would remain",
         _ => "this membership change is not possible now; see `quorate members`",
     };
-    Err(Refused::new(500, why))
+    Err(ApiError::new(500, error))
 }

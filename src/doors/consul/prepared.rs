@@ -5,93 +5,96 @@ use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::{Id, Node, Query, Service};
 use serde_json::{Map, Value, json};
 
-use crate::datacenters::{Calls, Datacenters};
+use crate::datacenters::{CallPlan, Datacenters};
+use crate::error::ApiError;
 use crate::health::instance_checks;
-use crate::json::{Object, put_value};
-use crate::query_templates::Scope;
-use crate::records::{fields, parse_uuid, put_query};
-use crate::refusal::Refused;
+use crate::json::{ObjectWriter, put_value};
+use crate::query_templates::TemplateScope;
+use crate::records::{parse_fields, parse_uuid, put_query};
 
 pub const NOT_FOUND: &str = "Query not found";
-/// The request that runs the query in its body.
-pub const REMOTE: &str = "POST /v1/internal/query/execute";
-const FAILOVER_PATIENCE: Nanos = Nanos(4_000_000_000);
+/// The internal endpoint that executes a query definition sent in the request body.
+pub const REMOTE_EXECUTE: &str = "POST /v1/internal/query/execute";
+const FAILOVER_TIMEOUT: Nanos = Nanos(4_000_000_000);
 
 /// The metadata fields at the end of a response.
 pub const META: &str = r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#;
 
 /// A prepared query that has been resolved, with its template rendered.
-pub struct Prepared<'a> {
+pub struct PreparedQuery<'a> {
     id: Id,
     pub record: Query<'a>,
-    /// The fields of its definition.
+    /// The JSON fields of the query's definition.
     pub body: Map<String, Value>,
 }
 
-impl<'a> Prepared<'a> {
+impl<'a> PreparedQuery<'a> {
     /// Resolves a query by name or id. Returns `None` if no query matches.
-    pub fn find(state: &'a State, name: &str) -> Result<Option<Prepared<'a>>, String> {
+    pub fn find(state: &'a State, name: &str) -> Result<Option<PreparedQuery<'a>>, String> {
         let by_id = parse_uuid(name).and_then(|id| Some((id, state.query(&id)?)));
         if by_id.is_some_and(|(_, record)| record.is_template == 1) {
             return Err("prepared query templates can only be resolved up by name, not by ID".into());
         }
-        let Some((id, record)) = by_id.or_else(|| state.query_named(name)) else { return Ok(None) };
-        let mut body = fields(record.body);
+        let Some((id, record)) = by_id.or_else(|| state.query_by_name(name)) else { return Ok(None) };
+        let mut body = parse_fields(record.body);
         if record.is_template == 1 {
-            fill(&mut body, record.name, name)?;
+            render_template(&mut body, record.name, name)?;
         }
-        Ok(Some(Prepared { id, record, body }))
+        Ok(Some(PreparedQuery { id, record, body }))
     }
 
-    /// A query that is not stored. `body` has the fields of `shapes::QUERY`.
-    pub fn unstored(body: Map<String, Value>) -> Prepared<'a> {
-        Prepared { id: Id::default(), record: Query::default(), body }
+    /// Creates an ad hoc query that is not stored in the catalog. `body` has the fields of `schema::QUERY`.
+    pub fn from_body(body: Map<String, Value>) -> PreparedQuery<'a> {
+        PreparedQuery { id: Id::default(), record: Query::default(), body }
     }
 
     /// Resolves a query for an HTTP request.
-    pub fn required(state: &'a State, name: &str) -> Result<Prepared<'a>, Refused> {
-        let found = Prepared::find(state, name).map_err(|why| Refused::new(500, why))?;
-        found.ok_or_else(|| Refused::new(404, NOT_FOUND))
+    pub fn find_or_404(state: &'a State, name: &str) -> Result<PreparedQuery<'a>, ApiError> {
+        let query = PreparedQuery::find(state, name).map_err(|error| ApiError::new(500, error))?;
+        query.ok_or_else(|| ApiError::new(404, NOT_FOUND))
     }
 
-    /// The calls that run this query in its failover datacenters, until one has an instance. `None` if it names no known one.
-    pub fn failover(&self, datacenters: &Datacenters, token: &str, params: &str) -> Option<Calls> {
+    /// Builds the calls that try this query in its failover datacenters until one returns an instance. Returns `None` if the
+    /// query has no known failover datacenter.
+    pub fn failover_calls(&self, datacenters: &Datacenters, token: &str, params: &str) -> Option<CallPlan> {
         let failover = &self.body["Service"]["Failover"];
         let list = |name: &str| failover[name].as_array().into_iter().flatten();
-        let nearest = datacenters.others().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
-        let named = list("Datacenters")
+        let nearest = datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
+        let configured = list("Datacenters")
             .chain(list("Targets").map(|target| &target["Datacenter"]))
             .filter_map(Value::as_str);
         let mut names: Vec<&str> = Vec::new();
-        for name in nearest.chain(named).filter(|name| datacenters.others().any(|known| known == *name)) {
+        for name in
+            nearest.chain(configured).filter(|name| datacenters.remote_names().any(|remote| remote == *name))
+        {
             if !names.contains(&name) {
                 names.push(name);
             }
         }
         names.first()?;
         let body = json!({"Service": self.body["Service"], "DNS": self.body["DNS"]}).to_string();
-        let all = names.iter().zip(1..).filter_map(|(to, nth)| {
-            datacenters.call(
-                to,
-                &format!("{REMOTE}?failovers={nth}&{params}"),
+        let calls = names.iter().zip(1..).filter_map(|(datacenter, attempt)| {
+            datacenters.build_call(
+                datacenter,
+                &format!("{REMOTE_EXECUTE}?failovers={attempt}&{params}"),
                 &[("X-Consul-Token", self.token().unwrap_or(token))],
                 body.as_bytes(),
             )
         });
-        let has_any = |answer: &Value| answer["Nodes"].get(0).is_some();
-        Some(Calls {
-            all: all.collect(),
-            are_reads: true,
-            patience: FAILOVER_PATIENCE,
-            accepts: Some(has_any),
+        let has_nodes = |response: &Value| response["Nodes"].get(0).is_some();
+        Some(CallPlan {
+            queue: calls.collect(),
+            is_read_only: true,
+            timeout: FAILOVER_TIMEOUT,
+            validator: Some(has_nodes),
         })
     }
 
-    fn text(&self, name: &str) -> &str {
+    fn service_field(&self, name: &str) -> &str {
         self.body["Service"][name].as_str().unwrap_or_default()
     }
 
-    fn texts(&self, name: &str) -> impl Iterator<Item = &str> {
+    fn service_list(&self, name: &str) -> impl Iterator<Item = &str> {
         self.body["Service"][name].as_array().into_iter().flatten().filter_map(Value::as_str)
     }
 
@@ -101,12 +104,12 @@ impl<'a> Prepared<'a> {
     }
 
     pub fn service(&self) -> &str {
-        self.text("Service")
+        self.service_field("Service")
     }
 
     /// The node from which results are sorted by distance. Empty if unset.
     pub fn near(&self) -> &str {
-        self.text("Near")
+        self.service_field("Near")
     }
 
     /// The DNS TTL. Empty if unset.
@@ -115,44 +118,48 @@ impl<'a> Prepared<'a> {
     }
 
     /// Whether an instance of the service belongs in the result.
-    pub fn fits(&self, state: &State, node: &Node<'_>, service: &Service<'_>) -> bool {
-        let asks = &self.body["Service"];
-        let only_passing = asks["OnlyPassing"] == true;
-        let works = |status: &str| status == "passing" || !only_passing && status != "critical";
+    pub fn matches(&self, state: &State, node: &Node<'_>, service: &Service<'_>) -> bool {
+        let criteria = &self.body["Service"];
+        let only_passing = criteria["OnlyPassing"] == true;
+        let is_healthy = |status: &str| status == "passing" || !only_passing && status != "critical";
         let mut checks = instance_checks(state, node.name, service.id);
-        let has = |wanted: &str, body: &str| {
-            let Some(pairs) = asks[wanted].as_object().filter(|pairs| !pairs.is_empty()) else { return true };
-            let meta = &fields(body)["Meta"];
+        let has_meta = |key: &str, body: &str| {
+            let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else {
+                return true;
+            };
+            let meta = &parse_fields(body)["Meta"];
             pairs.iter().all(|(name, value)| meta.get(name) == Some(value))
         };
         let tags = crate::catalog::lowercase_tags(service);
-        let is_tag = |wanted: &str| tags.contains(&wanted.to_ascii_lowercase());
-        let is_selected = |tag: &str| tag.strip_prefix('!').map_or_else(|| is_tag(tag), |not| !is_tag(not));
+        let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
+        let is_selected =
+            |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded| !has_tag(excluded));
         // There is no service mesh, so a `Connect` query matches nothing.
-        asks["Connect"] != true
-            && checks
-                .all(|check| works(check.status) || self.texts("IgnoreCheckIDs").any(|id| id == check.id))
-            && has("NodeMeta", node.body)
-            && has("ServiceMeta", service.body)
-            && self.texts("Tags").all(is_selected)
+        criteria["Connect"] != true
+            && checks.all(|check| {
+                is_healthy(check.status) || self.service_list("IgnoreCheckIDs").any(|id| id == check.id)
+            })
+            && has_meta("NodeMeta", node.body)
+            && has_meta("ServiceMeta", service.body)
+            && self.service_list("Tags").all(is_selected)
     }
 
     pub fn put(&self, out: &mut Vec<u8>) {
         put_query(out, &self.id, &self.record, |out| {
-            let mut body = Object::begin(out);
-            self.body.iter().for_each(|(name, value)| put_value(body.name(name), value));
+            let mut body = ObjectWriter::begin(out);
+            self.body.iter().for_each(|(name, value)| put_value(body.field(name), value));
             body.end();
         });
     }
 }
 
-pub fn fill(body: &mut Map<String, Value>, prefix: &str, name: &str) -> Result<(), String> {
+pub fn render_template(body: &mut Map<String, Value>, prefix: &str, name: &str) -> Result<(), String> {
     let template = body["Template"].clone();
     if template["Type"] != "name_prefix_match" {
         return Err(format!("Bad Template.Type '{}'", template["Type"].as_str().unwrap_or_default()));
     }
     let service = &mut body["Service"];
-    Scope::new(&template, prefix, name)?.fill_all(service)?;
+    TemplateScope::new(&template, prefix, name)?.render_all(service)?;
     if template["RemoveEmptyTags"] == true
         && let Some(tags) = service["Tags"].as_array_mut()
     {

@@ -1,32 +1,32 @@
 //! Writes the catalog's records as the JSON objects of Consul's API.
 
-use quorate_realms::catalog::HOST;
+use quorate_realms::catalog::SERF_CHECK_ID;
+use quorate_realms::catalog::format_uuid;
 use quorate_realms::catalog::records::CRITICAL;
 use quorate_realms::catalog::records::{Check, Entry, Id, Node, Query, Service, Session};
-use quorate_realms::catalog::uuid;
 use serde_json::{Map, Value};
 
-use crate::json::{Object, put_base64, put_number, put_text, put_value};
+use crate::json::{ObjectWriter, put_base64, put_decimal, put_text, put_value};
 
 /// Shown in place of a secret to callers who may not write ACLs.
-pub const HIDDEN: &str = "<hidden>";
+pub const REDACTED: &str = "<hidden>";
 /// The output of `serfHealth` for a host that does not respond.
-pub const SILENT: &str = "Agent not live or unreachable";
+pub const UNREACHABLE_OUTPUT: &str = "Agent not live or unreachable";
 
-fn put_indexes(mut object: Object<'_>, create: u64, modify: u64) {
+fn put_indexes(mut object: ObjectWriter<'_>, create: u64, modify: u64) {
     object.number("CreateIndex", create);
     object.number("ModifyIndex", modify);
     object.end();
 }
 
 pub fn put_entry(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
-    // This is the hot path of key reads, so it bypasses `Object`.
+    // This is the hot path of key reads, so it bypasses `ObjectWriter`.
     out.extend_from_slice(b"{\"LockIndex\":");
-    put_number(out, entry.lock);
+    put_decimal(out, entry.lock_index);
     out.extend_from_slice(b",\"Key\":");
     put_text(out, &String::from_utf8_lossy(key));
     out.extend_from_slice(b",\"Flags\":");
-    put_number(out, entry.flags);
+    put_decimal(out, entry.flags);
     out.extend_from_slice(b",\"Value\":");
     match entry.value {
         [] => out.extend_from_slice(b"null"),
@@ -34,17 +34,17 @@ pub fn put_entry(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     }
     if let Some(session) = &entry.session {
         out.extend_from_slice(b",\"Session\":");
-        put_text(out, &uuid(session));
+        put_text(out, &format_uuid(session));
     }
     out.extend_from_slice(b",\"CreateIndex\":");
-    put_number(out, entry.create);
+    put_decimal(out, entry.create);
     out.extend_from_slice(b",\"ModifyIndex\":");
-    put_number(out, entry.modify);
+    put_decimal(out, entry.modify);
     out.push(b'}');
 }
 
 pub fn put_node(out: &mut Vec<u8>, node: &Node<'_>) {
-    let mut object = Object::begin(out);
+    let mut object = ObjectWriter::begin(out);
     object.text("ID", node.id);
     object.text("Node", node.name);
     object.text("Address", node.address);
@@ -53,7 +53,7 @@ pub fn put_node(out: &mut Vec<u8>, node: &Node<'_>) {
 }
 
 pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
-    let mut object = Object::begin(out);
+    let mut object = ObjectWriter::begin(out);
     object.text("ID", service.id);
     object.text("Service", service.name);
     object.raw("Tags", service.tags);
@@ -63,12 +63,12 @@ pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
 
 /// `service` is the check's service, or the default value for a node check.
 pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Service<'_>) {
-    let mut object = Object::begin(out);
+    let mut object = ObjectWriter::begin(out);
     object.text("Node", node);
     object.text("CheckID", check.id);
     object.text("Status", check.status);
-    let is_dead_agent = check.id == HOST && check.ttl > 0 && check.status == CRITICAL;
-    object.text("Output", if is_dead_agent { SILENT } else { check.output });
+    let is_dead_agent = check.id == SERF_CHECK_ID && check.ttl > 0 && check.status == CRITICAL;
+    object.text("Output", if is_dead_agent { UNREACHABLE_OUTPUT } else { check.output });
     object.text("ServiceID", check.service);
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", if service.tags.is_empty() { "[]" } else { service.tags });
@@ -77,31 +77,31 @@ pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Ser
 }
 
 pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
-    let mut object = Object::begin(out);
-    object.text("ID", &uuid(id));
+    let mut object = ObjectWriter::begin(out);
+    object.text("ID", &format_uuid(id));
     object.text("Node", session.node);
     object.fields(session.body);
     put_indexes(object, session.create, session.modify);
 }
 
 /// Parses the fields of a record's body.
-pub fn fields(body: &str) -> Map<String, Value> {
+pub fn parse_fields(body: &str) -> Map<String, Value> {
     serde_json::from_str(&format!("{{{body}}}")).unwrap_or_default()
 }
 
 /// Writes a node and one of its services as one flat object, for `/v1/catalog/service/`.
 pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
-    let mut object = Object::begin(out);
+    let mut object = ObjectWriter::begin(out);
     object.text("ID", node.id);
     object.text("Node", node.name);
     object.text("Address", node.address);
-    for (name, value) in fields(node.body) {
-        put_value(object.name(if name == "Meta" { "NodeMeta" } else { &name }), &value);
+    for (name, value) in parse_fields(node.body) {
+        put_value(object.field(if name == "Meta" { "NodeMeta" } else { &name }), &value);
     }
     object.text("ServiceID", service.id);
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", service.tags);
-    let mut of_service = fields(service.body);
+    let mut service_fields = parse_fields(service.body);
     // This endpoint always includes these fields, and shows missing metadata as an empty object.
     for (name, default) in [
         ("Kind", Value::from("")),
@@ -109,7 +109,7 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
         ("SocketPath", "".into()),
         ("Meta", Map::new().into()),
     ] {
-        of_service
+        service_fields
             .entry(name)
             .and_modify(|value| {
                 if value.is_null() {
@@ -118,17 +118,17 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
             })
             .or_insert(default);
     }
-    of_service.remove("PeerName");
-    for (name, value) in of_service {
-        put_value(object.name(&format!("Service{name}")), &value);
+    service_fields.remove("PeerName");
+    for (name, value) in service_fields {
+        put_value(object.field(&format!("Service{name}")), &value);
     }
     put_indexes(object, service.create, service.modify);
 }
 
 /// Writes a query as JSON. `body` writes an object with the fields of its definition.
 pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>, body: impl FnOnce(&mut Vec<u8>)) {
-    let mut object = Object::begin(out);
-    object.text("ID", &uuid(id));
+    let mut object = ObjectWriter::begin(out);
+    object.text("ID", &format_uuid(id));
     object.text("Name", query.name);
     let mut fields = Vec::new();
     body(&mut fields);
@@ -138,7 +138,7 @@ pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>, body: impl FnOnc
     object.end();
 }
 
-pub fn put_plain(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
+pub fn put_stored_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
     put_query(out, id, query, |out| out.extend_from_slice(format!("{{{}}}", query.body).as_bytes()));
 }
 

@@ -1,5 +1,5 @@
-//! Batches TTL check updates that change nothing. Such an update resets the leader's timer and bypasses the log (see
-//! `catalog::beats`). If the timer has just expired, the update becomes a write after all.
+//! Batches TTL check updates that change nothing. Such a refresh resets the leader's timer and bypasses the log (see
+//! `catalog::heartbeats`). If the timer has just expired, the update is written to the log instead.
 //!
 //! Each update needs a quorum to confirm the leader, so concurrent updates share a round. A single client is not delayed.
 
@@ -8,49 +8,49 @@ use std::collections::VecDeque;
 use quorate_base::{ConnId, Nanos};
 
 /// How long an update is kept in case the leader reports that its timer had expired.
-const MEMORY: Nanos = Nanos(1_000_000_000);
-const MOST: usize = 4096;
+const RETENTION: Nanos = Nanos(1_000_000_000);
+const RECENT_MAX: usize = 4096;
 /// The minimum interval between rounds.
-const PAUSE: Nanos = Nanos(10_000_000);
+const ROUND_INTERVAL: Nanos = Nanos(10_000_000);
 
 #[derive(Default)]
-pub struct Refreshes {
+pub struct RefreshBatcher {
     /// Recent updates: arrival time, timer, and the payload of the equivalent write.
     recent: VecDeque<(Nanos, u64, Vec<u8>)>,
     /// The connections and timers for the next round.
-    next: Vec<(ConnId, u64)>,
+    queued: Vec<(ConnId, u64)>,
     /// The connection of the last round, if that round had only one update.
-    last: Option<ConnId>,
+    last_conn: Option<ConnId>,
     not_before: Nanos,
 }
 
-impl Refreshes {
+impl RefreshBatcher {
     pub fn push(&mut self, now: Nanos, conn: ConnId, timer: u64, payload: &[u8]) {
-        if self.last == Some(conn) {
+        if self.last_conn == Some(conn) {
             self.not_before = now;
         }
-        self.next.push((conn, timer));
-        let is_old = |(at, ..): &(Nanos, u64, Vec<u8>)| at.plus(MEMORY) < now;
-        while self.recent.len() >= MOST || self.recent.front().is_some_and(is_old) {
+        self.queued.push((conn, timer));
+        let is_old = |(time, ..): &(Nanos, u64, Vec<u8>)| time.plus(RETENTION) < now;
+        while self.recent.len() >= RECENT_MAX || self.recent.front().is_some_and(is_old) {
             self.recent.pop_front();
         }
         self.recent.push_back((now, timer, payload.to_vec()));
     }
 
-    pub fn due(&self) -> Nanos {
-        if self.next.is_empty() { Nanos::MAX } else { self.not_before }
+    pub fn deadline(&self) -> Nanos {
+        if self.queued.is_empty() { Nanos::MAX } else { self.not_before }
     }
 
-    pub fn round(&mut self, now: Nanos) -> Vec<(ConnId, u64)> {
-        let all = std::mem::take(&mut self.next);
-        self.last = if let [(conn, _)] = all[..] { Some(conn) } else { None };
-        self.not_before = now.plus(PAUSE);
-        all
+    pub fn take_round(&mut self, now: Nanos) -> Vec<(ConnId, u64)> {
+        let batch = std::mem::take(&mut self.queued);
+        self.last_conn = if let [(conn, _)] = batch[..] { Some(conn) } else { None };
+        self.not_before = now.plus(ROUND_INTERVAL);
+        batch
     }
 
     /// Returns the write for the latest update of a timer that had already expired.
-    pub fn take(&mut self, timer: u64) -> Option<Vec<u8>> {
-        let at = self.recent.iter().rposition(|(_, of, _)| *of == timer)?;
-        self.recent.remove(at).map(|(.., payload)| payload)
+    pub fn take_payload(&mut self, timer: u64) -> Option<Vec<u8>> {
+        let index = self.recent.iter().rposition(|(_, entry_timer, _)| *entry_timer == timer)?;
+        self.recent.remove(index).map(|(.., payload)| payload)
     }
 }

@@ -3,20 +3,20 @@
 use std::fmt;
 use std::sync::{Arc, RwLock};
 
+use quorate_realms::catalog::format_uuid;
 use quorate_realms::catalog::records::Id;
-use quorate_realms::catalog::uuid;
 use ring::hmac;
 
 /// The node's secret material.
 #[derive(Clone, Default)]
 pub struct Secrets {
-    /// Drawn at random when the node starts.
+    /// Generated randomly when the node starts.
     pub seed: [u8; 32],
     /// The secret of the initial management token. Empty if none is configured.
     pub management: String,
     /// The token for requests that have none.
     pub default: SharedToken,
-    /// The token in the node's data directory.
+    /// The admin token from the node's data directory.
     pub admin: SharedToken,
 }
 
@@ -48,8 +48,8 @@ impl fmt::Debug for Secrets {
 
 impl Secrets {
     /// Derives a secret from an id. The id may be public.
-    pub fn of(&self, id: &Id) -> String {
+    pub fn derive(&self, id: &Id) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.seed);
-        uuid(hmac::sign(&key, id).as_ref().first_chunk().expect("a signature has 32 bytes"))
+        format_uuid(hmac::sign(&key, id).as_ref().first_chunk().expect("a signature has 32 bytes"))
     }
 }

@@ -1,22 +1,22 @@
-//! The node-wide part of the Consul door: its settings and the state that all lanes share.
+//! The node-wide part of the Consul door: its settings and the state that all edges share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_base::keys::{BadConfig, Listen, bad, per_address};
+use quorate_base::keys::{ConfigError, Listen, config_error, default_conns_per_address};
 use quorate_base::ports::Listener;
 use quorate_base::{Origin, keys};
-use quorate_door::probe::Net;
-use quorate_door::{Counted, Host, NodeKeys, Numbered, Places, Worker};
+use quorate_door::probe::Cidr;
+use quorate_door::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
 
-use crate::config::{Config, Guard, World};
+use crate::config::{AclMode, Config, ProcessHooks};
 use crate::datacenters::Datacenters;
 use crate::door::Consul;
 use crate::session::Session;
 
-pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
-pub const IN_TLS: Listener = Listener { door: Session::DOOR, nth: 1 };
+pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
+pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
 
 keys! {
     /// The settings of the Consul door.
@@ -27,7 +27,7 @@ keys! {
         pub consul_tls: SocketAddr,
         /// Consul ACLs: `off`, or the default policy `deny` or `allow`, which applies if no rule matches. Consul's own
         /// `default_policy` defaults to `allow` [default: off]
-        pub consul_acl: Guard,
+        pub consul_acl: AclMode,
         /// File with the secret of a management token; the token is created if it does not exist
         pub consul_acl_initial_management: PathBuf,
         /// Allow `consul acl bootstrap` once more; pass the reset index from its error message
@@ -40,7 +40,7 @@ keys! {
         pub consul_datacenters: Vec<String>,
         /// `each`: every client host is a catalog node. `one`: all hosts except the servers share one node, for clients behind a
         /// load balancer [default: each]
-        pub consul_hosts: Hosts,
+        pub consul_hosts: HostMapping,
         /// Allow script checks that an operator registers from the server's own host [default: false]
         pub consul_script_checks: bool,
         /// Without ACLs, let clients on the server's own host register checks of its loopback and link-local addresses without the
@@ -55,24 +55,24 @@ keys! {
 }
 
 impl Args {
-    pub(crate) fn datacenters(&self) -> Result<Datacenters, BadConfig> {
-        let others = self.consul_datacenters.as_deref().unwrap_or_default();
-        Datacenters::new(self.consul_datacenter.as_deref(), others)
-            .map_err(|why| bad("consul-datacenters", why))
+    pub(crate) fn datacenters(&self) -> Result<Datacenters, ConfigError> {
+        let remotes = self.consul_datacenters.as_deref().unwrap_or_default();
+        Datacenters::new(self.consul_datacenter.as_deref(), remotes)
+            .map_err(|error| config_error("consul-datacenters", error))
     }
 }
 
 /// How client hosts map to catalog nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Hosts {
+pub enum HostMapping {
     Each,
     One,
 }
 
 #[derive(Clone, Debug, serde::Deserialize)]
 #[serde(try_from = "String")]
-pub struct Nets(Arc<[Net]>);
+pub struct Nets(Arc<[Cidr]>);
 
 impl std::str::FromStr for Nets {
     type Err = String;
@@ -97,82 +97,92 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Consul;
 
-    fn check(args: &Args, node: &NodeKeys<'_>) -> Result<(Places, Config), BadConfig> {
-        if args.consul_tls.is_some() && !node.in_tls {
-            return Err(bad("consul-tls", "needs --tls-cert, --tls-key and --tls-ca"));
+    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+        if args.consul_tls.is_some() && !node.has_tls {
+            return Err(config_error("consul-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
-        let at = args.consul.and_then(Listen::at);
+        let address = args.consul.and_then(Listen::address);
         // If any listener is reachable from other hosts, its limit applies to loopback too.
-        let most = at.into_iter().chain(args.consul_tls).max_by_key(|at| !at.ip().is_loopback());
+        let widest_address =
+            address.into_iter().chain(args.consul_tls).max_by_key(|address| !address.ip().is_loopback());
         let config = Config {
-            address: at.map(|at| at.ip()).filter(|ip| !ip.is_unspecified()),
+            address: address.map(|address| address.ip()).filter(|ip| !ip.is_unspecified()),
             datacenters: args.datacenters()?,
             dns_port: node
                 .args_of::<crate::dns::Args>()
                 .consul_dns
-                .and_then(Listen::at)
-                .map_or(0, |at| at.port()),
-            hosts_are_one: args.consul_hosts == Some(Hosts::One),
-            nets: args.consul_check_nets.clone().map_or_else(Arc::default, |Nets(nets)| nets),
-            scripts: args.consul_script_checks.unwrap_or(false),
+                .and_then(Listen::address)
+                .map_or(0, |address| address.port()),
+            single_host_node: args.consul_hosts == Some(HostMapping::One),
+            probe_networks: args.consul_check_nets.clone().map_or_else(Arc::default, |Nets(nets)| nets),
+            enable_scripts: args.consul_script_checks.unwrap_or(false),
             loopback_checks: args.consul_loopback_checks.unwrap_or(false),
-            guard: args.consul_acl.unwrap_or_default(),
-            management: args.consul_acl_initial_management.clone(),
-            reset: args.consul_acl_reset.unwrap_or(0),
-            per_address_max: args.consul_per_address.or(most.map(per_address)).unwrap_or(0),
+            acl_mode: args.consul_acl.unwrap_or_default(),
+            management_token_file: args.consul_acl_initial_management.clone(),
+            bootstrap_reset_index: args.consul_acl_reset.unwrap_or(0),
+            per_address_max: args
+                .consul_per_address
+                .or(widest_address.map(default_conns_per_address))
+                .unwrap_or(0),
             ..Config::default()
         };
-        if config.guard == Guard::Off && config.management.is_some() {
-            return Err(bad("consul-acl-initial-management", "it needs --consul-acl deny, or allow"));
+        if config.acl_mode == AclMode::Off && config.management_token_file.is_some() {
+            return Err(config_error(
+                "consul-acl-initial-management",
+                "it needs --consul-acl deny, or allow",
+            ));
         }
-        let plain = at.map(|at| (LISTENER, at));
-        Ok((plain.into_iter().chain(args.consul_tls.map(|at| (IN_TLS, at))).collect(), config))
+        let plain = address.map(|address| (LISTENER, address));
+        Ok((
+            plain.into_iter().chain(args.consul_tls.map(|address| (TLS_LISTENER, address))).collect(),
+            config,
+        ))
     }
 
-    fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        let world = Some(World {
+    fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
+        let hooks = Some(ProcessHooks {
             stop: host.stop,
             reload: host.reload,
             probe: host.probe,
             wall_ms: host.wall_ms,
-            read: host.read,
+            read_file: host.read_file,
         });
-        let mut config = Config { seed: (host.random)(), world, ..config.clone() };
+        let mut config = Config { seed: (host.random)(), hooks, ..config.clone() };
         config.datacenters.probe = Some(host.probe);
-        config.datacenters.budget = host.forwarded.clone();
+        config.datacenters.budget = host.forward_budget.clone();
         let seed = config.secrets.seed.as_chunks_mut::<8>().0;
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
-        if let Some(path) = &config.management {
-            let refused = |why: String| bad("consul-acl-initial-management", why);
-            let text = String::from_utf8((host.read)(path).map_err(refused)?).unwrap_or_default();
+        if let Some(path) = &config.management_token_file {
+            let config_error = |error: String| config_error("consul-acl-initial-management", error);
+            let text = String::from_utf8((host.read_file)(path).map_err(config_error)?).unwrap_or_default();
             config.secrets.management = text.trim().into();
             if config.secrets.management.is_empty() {
-                return Err(refused(format!(
+                return Err(config_error(format!(
                     "{} is empty or not UTF-8; it must contain a token's secret",
                     path.display()
                 )));
             }
         }
-        if config.guard != Guard::Off {
-            let default = if config.guard == Guard::Allow { "allowed" } else { "denied" };
+        if config.acl_mode != AclMode::Off {
+            let default = if config.acl_mode == AclMode::Allow { "allowed" } else { "denied" };
             tracing::info!("Consul ACLs are enabled; requests that match no rule are {default}");
         }
         Ok(Server(Arc::new(config)))
     }
 
-    fn lane(&self, origin: Origin) -> Consul {
-        Consul::new(origin.lane(), self.0.clone())
+    fn new_door(&self, origin: Origin) -> Consul {
+        Consul::new(origin.edge_id(), self.0.clone())
     }
 
-    fn count(&self, metrics: &Arc<Counted>) {
+    fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {
         let _ = self.0.metrics.set(metrics.clone());
     }
 
-    /// The worker wakes lane 0 when probe results arrive.
+    /// The worker wakes edge 0 when probe results arrive.
     fn worker(&self) -> Option<Worker> {
-        let found = self.0.found.clone();
+        let inbox = self.0.probe_results.clone();
         let work = move || {
-            found.wait();
+            inbox.wait();
             0
         };
         Some(Worker { name: "consul-checks", work: Box::new(work) })

@@ -1,45 +1,45 @@
 //! `/v1/session/`: Consul sessions, which hold locks on keys.
 
 use quorate_base::planted::{self, Bug};
-use quorate_base::{Nanos, span_or_none};
-use quorate_realms::catalog::fields::PutFields;
+use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_realms::catalog::fields::FieldWriter;
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::records::Session;
-use quorate_realms::catalog::rules::On;
-use quorate_realms::catalog::tables::Place;
-use quorate_realms::catalog::topics::{Notice, Topic};
-use quorate_realms::catalog::{HOST, State, uuid};
+use quorate_realms::catalog::rules::Resource;
+use quorate_realms::catalog::tables::TableId;
+use quorate_realms::catalog::topics::{Notification, Topic};
+use quorate_realms::catalog::{SERF_CHECK_ID, State, format_uuid};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
-use crate::json::{Object, put_list, put_text};
-use crate::lists::Source;
-use crate::ops::{Applied, Ops, Plan, WriteResult, respond_true};
+use crate::error::{ApiError, decode_error};
+use crate::json::{ObjectWriter, put_list, put_text};
+use crate::lists::ListSource;
+use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, respond_true};
 use crate::progress::{Progress, ReadResult, ready};
 use crate::records::{parse_uuid, put_session};
-use crate::refusal::{Refused, decode_error};
 use crate::reply::Reply;
 use crate::request::Request;
-use crate::shapes::{self, decode};
+use crate::schema::{self, decode};
 
 const SECOND: u64 = 1_000_000_000;
-const DELAY_MAX: u64 = 60 * SECOND;
+const LOCK_DELAY_MAX: u64 = 60 * SECOND;
 /// The size limit of a session. Every member copies its record for each renewal.
 const RECORD_MAX: usize = 16 << 10;
 
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
-    let own = context.host(request, state);
-    let node = shapes::text(&object, "Node").map_err(decode_error)?;
-    let node = if node.is_empty() { &own.name } else { node };
+    let host = context.host(request, state);
+    let node = schema::text(&object, "Node").map_err(decode_error)?;
+    let node = if node.is_empty() { &host.name } else { node };
     with_session(&object, node, |session| {
-        if node == own.name {
-            own.register(ops);
+        if node == host.name {
+            host.register(ops);
         }
-        ops.push(&Op::Open(ops.fresh, session));
+        ops.push(&Op::CreateSession(ops.new_id, session));
     })?;
     ops.check_size(RECORD_MAX)?;
-    Ok(Plan::Commit(created))
+    Ok(WritePlan::Commit(respond_created))
 }
 
 /// Validates a session's definition and calls `f` with its record on `node`.
@@ -47,53 +47,55 @@ pub fn with_session<T>(
     object: &Map<String, Value>,
     node: &str,
     f: impl FnOnce(Session<'_>) -> T,
-) -> Result<T, Refused> {
-    let text = |name| shapes::text(object, name).map_err(decode_error);
+) -> Result<T, ApiError> {
+    let text = |name| schema::text(object, name).map_err(decode_error);
     let (name, ttl, behavior) = (text("Name")?, text("TTL")?, text("Behavior")?);
-    let delay = delay(shapes::get(object, "LockDelay")).map_err(decode_error)?;
-    let span = span(ttl)?;
+    let delay = parse_lock_delay(schema::get(object, "LockDelay")).map_err(decode_error)?;
+    let lifetime = parse_ttl(ttl)?;
     let behavior = if behavior.is_empty() { "release" } else { behavior };
     if !matches!(behavior, "release" | "delete") {
-        return Err(Refused::new(500, format!("Invalid Behavior setting '{behavior}'")));
+        return Err(ApiError::new(500, format!("Invalid Behavior setting '{behavior}'")));
     }
-    let checks = checks(object).map_err(decode_error)?;
+    let checks = parse_checks(object).map_err(decode_error)?;
 
     let mut body = Vec::new();
-    let mut fields = Object::begin(&mut body);
+    let mut fields = ObjectWriter::begin(&mut body);
     fields.text("Name", name);
     fields.number("LockDelay", delay);
     fields.text("Behavior", behavior);
     fields.text("TTL", ttl);
-    put_checks(fields.name("NodeChecks"), checks.of_node);
-    fields.raw("ServiceChecks", &checks.of_services);
+    put_checks(fields.field("NodeChecks"), checks.node_checks);
+    fields.raw("ServiceChecks", &checks.service_checks);
     let body = std::str::from_utf8(&body[1..]).expect("JSON is text");
-    let deletes = u64::from(behavior == "delete");
+    let delete_keys = u64::from(behavior == "delete");
     // As in Consul, a session lives for twice its TTL. Clients rely on this.
     Ok(f(Session {
         node,
-        span: if planted::is(Bug::SessionAsAsked) { span.0 } else { 2 * span.0 },
-        delay: delay.min(DELAY_MAX),
-        deletes,
+        ttl: if planted::is(Bug::SessionAsAsked) { lifetime.0 } else { 2 * lifetime.0 },
+        lock_delay: delay.min(LOCK_DELAY_MAX),
+        delete_keys,
         checks: &checks.ids,
         body,
         ..Session::default()
     }))
 }
 
-fn created(_: &Request, applied: &Applied<'_>, reply: &mut Reply) -> Result<(), Refused> {
+fn respond_created(_: &Request, applied: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     applied.check("apply failed: ")?;
-    let id = applied.body.last_chunk().ok_or_else(|| Refused::new(500, "the session has no id"))?;
-    let mut object = Object::begin(&mut reply.body);
-    object.text("ID", &uuid(id));
+    let id = applied.body.last_chunk().ok_or_else(|| ApiError::new(500, "the session has no id"))?;
+    let mut object = ObjectWriter::begin(&mut reply.body);
+    object.text("ID", &format_uuid(id));
     object.end();
     Ok(())
 }
 
 /// Parses `LockDelay` from a string or a number, into nanoseconds. Values below 1,000 count as seconds.
-fn delay(value: &Value) -> Result<u64, String> {
+fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
-        Value::String(text) => span_or_none(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0,
+        Value::String(text) => {
+            parse_duration_or_zero(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0
+        }
         Value::Number(number) => number.as_f64().unwrap_or(0.0) as u64,
         other => return Err(format!("json: cannot unmarshal {other} into Go struct field .LockDelay")),
     };
@@ -101,56 +103,58 @@ fn delay(value: &Value) -> Result<u64, String> {
 }
 
 /// Parses a session's TTL. 0 means that it never expires.
-fn span(ttl: &str) -> Result<Nanos, Refused> {
+fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
     if ttl.is_empty() {
         return Ok(Nanos(0));
     }
-    let bad = |_| Refused::new(500, format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
-    let span = span_or_none(ttl).map_err(bad)?;
-    if span.0 > 0 && !(10 * SECOND..=86_400 * SECOND).contains(&span.0) {
-        return Err(Refused::new(
+    let invalid_ttl =
+        |_| ApiError::new(500, format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
+    let duration = parse_duration_or_zero(ttl).map_err(invalid_ttl)?;
+    if duration.0 > 0 && !(10 * SECOND..=86_400 * SECOND).contains(&duration.0) {
+        return Err(ApiError::new(
             500,
-            format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", span.0),
+            format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", duration.0),
         ));
     }
-    Ok(span)
+    Ok(duration)
 }
 
 /// The checks whose failure invalidates a session.
-struct Checks<'a> {
-    of_node: Option<Vec<&'a str>>,
+struct SessionChecks<'a> {
+    node_checks: Option<Vec<&'a str>>,
     /// `ServiceChecks` as JSON.
-    of_services: String,
+    service_checks: String,
     /// The encoded ids of all node and service checks.
     ids: Vec<u8>,
 }
 
-fn checks(object: &Map<String, Value>) -> Result<Checks<'_>, String> {
-    let old = shapes::texts(object, "Checks")?;
-    let is_given = object.keys().any(|name| name.eq_ignore_ascii_case("NodeChecks"));
-    let of_node = if is_given { shapes::texts(object, "NodeChecks")? } else { Some(vec![HOST]) };
+fn parse_checks(object: &Map<String, Value>) -> Result<SessionChecks<'_>, String> {
+    let legacy = schema::string_list(object, "Checks")?;
+    let has_node_checks = object.keys().any(|name| name.eq_ignore_ascii_case("NodeChecks"));
+    let node_checks =
+        if has_node_checks { schema::string_list(object, "NodeChecks")? } else { Some(vec![SERF_CHECK_ID]) };
     // `Checks` is the legacy name of `NodeChecks`. An empty `Checks` overrides the newer field.
-    let of_node = match old {
-        Some(old) if old.is_empty() => Some(old),
-        Some(old) if !is_given => Some(old),
-        _ => of_node,
+    let node_checks = match legacy {
+        Some(legacy) if legacy.is_empty() => Some(legacy),
+        Some(legacy) if !has_node_checks => Some(legacy),
+        _ => node_checks,
     };
-    let (mut ids, mut shown) = (Vec::new(), Vec::new());
-    of_node.iter().flatten().for_each(|id| ids.put_text(id));
-    match shapes::get(object, "ServiceChecks") {
-        Value::Array(all) => {
-            let all: Vec<&str> = all.iter().map(|one| one["ID"].as_str().unwrap_or_default()).collect();
-            all.iter().for_each(|id| ids.put_text(id));
-            put_list(&mut shown, all, |out, id| {
-                let mut object = Object::begin(out);
+    let (mut ids, mut json) = (Vec::new(), Vec::new());
+    node_checks.iter().flatten().for_each(|id| ids.put_text(id));
+    match schema::get(object, "ServiceChecks") {
+        Value::Array(items) => {
+            let items: Vec<&str> = items.iter().map(|item| item["ID"].as_str().unwrap_or_default()).collect();
+            items.iter().for_each(|id| ids.put_text(id));
+            put_list(&mut json, items, |out, id| {
+                let mut object = ObjectWriter::begin(out);
                 object.text("ID", id);
                 object.text("Namespace", "");
                 object.end();
             });
         }
-        _ => shown.extend_from_slice(b"null"),
+        _ => json.extend_from_slice(b"null"),
     }
-    Ok(Checks { of_node, of_services: String::from_utf8(shown).expect("JSON is text"), ids })
+    Ok(SessionChecks { node_checks, service_checks: String::from_utf8(json).expect("JSON is text"), ids })
 }
 
 fn put_checks(out: &mut Vec<u8>, checks: Option<Vec<&str>>) {
@@ -161,32 +165,44 @@ fn put_checks(out: &mut Vec<u8>, checks: Option<Vec<&str>>) {
 }
 
 pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let Some(id) = parse_uuid(request.name("Missing session")?) else { return Ok(Plan::respond("true")) };
-    ops.push(&Op::End(id));
-    Ok(Plan::Commit(respond_true))
+    let Some(id) = parse_uuid(request.required_name("Missing session")?) else {
+        return Ok(WritePlan::respond("true"));
+    };
+    ops.push(&Op::DestroySession(id));
+    Ok(WritePlan::Commit(respond_true))
 }
 
 pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let id = parse_uuid(request.name("Missing session")?);
-    let found = id.and_then(|id| Some((id, state.session(&id)?)));
-    let (index, notices) = (state.changed(Topic::Sessions), [Notice::Topic(Topic::Sessions as u8)]);
-    match found {
-        Some(_) => ready!(reply.block_on(request, index, &notices)),
-        None => ready!(reply.block_on_missing(request, index, &notices)),
+    let id = parse_uuid(request.required_name("Missing session")?);
+    let entry = id.and_then(|id| Some((id, state.session(&id)?)));
+    let (index, notifications) =
+        (state.topic_index(Topic::Sessions), [Notification::Topic(Topic::Sessions as u8)]);
+    match entry {
+        Some(_) => ready!(reply.block_on(request, index, &notifications)),
+        None => ready!(reply.block_on_missing(request, index, &notifications)),
     }
-    let found = found.filter(|(_, session)| context.can_read(On::Session, session.node));
-    put_list(&mut reply.body, found, |out, (id, session)| put_session(out, &id, &session));
+    let entry = entry.filter(|(_, session)| context.can_read(Resource::Session, session.node));
+    put_list(&mut reply.body, entry, |out, (id, session)| put_session(out, &id, &session));
     Ok(Progress::Done)
 }
 
-pub fn of_node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let node = request.name("Missing node name")?;
-    ready!(reply.block_on(request, state.changed(Topic::Sessions), &[Notice::Topic(Topic::Sessions as u8)]));
-    let source = Source::named(state, Place::Bound, &[node, ""]);
-    reply.list(request, &[], &source, |rows, place, _| {
-        if let Some(id) = place.last_chunk()
+pub fn list_for_node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    let node = request.required_name("Missing node name")?;
+    ready!(reply.block_on(
+        request,
+        state.topic_index(Topic::Sessions),
+        &[Notification::Topic(Topic::Sessions as u8)]
+    ));
+    let source = ListSource::by_names(state, TableId::SessionBindings, &[node, ""]);
+    reply.list(request, &[], &source, |rows, key, _| {
+        if let Some(id) = key.last_chunk()
             && let Some(session) =
-                state.session(id).filter(|session| context.can_read(On::Session, session.node))
+                state.session(id).filter(|session| context.can_read(Resource::Session, session.node))
         {
             rows.add(|out| put_session(out, id, &session));
         }
@@ -194,9 +210,14 @@ pub fn of_node(request: &Request, context: &Context<'_>, state: &State, reply: &
 }
 
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    ready!(reply.block_on(request, state.changed(Topic::Sessions), &[Notice::Topic(Topic::Sessions as u8)]));
-    reply.list(request, &[], &Source::named(state, Place::Sessions, &[]), |rows, id, record| {
-        let session = Session::open(record).filter(|session| context.can_read(On::Session, session.node));
+    ready!(reply.block_on(
+        request,
+        state.topic_index(Topic::Sessions),
+        &[Notification::Topic(Topic::Sessions as u8)]
+    ));
+    reply.list(request, &[], &ListSource::by_names(state, TableId::Sessions, &[]), |rows, id, record| {
+        let session =
+            Session::open(record).filter(|session| context.can_read(Resource::Session, session.node));
         if let (Some(id), Some(session)) = (id.last_chunk(), session) {
             rows.add(|out| put_session(out, id, &session));
         }

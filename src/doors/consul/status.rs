@@ -8,14 +8,14 @@ use crate::reply::Reply;
 use crate::request::Request;
 
 pub fn leader(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    let members = &context.standing.members;
-    let leader = members.iter().find(|member| Some(member.node) == context.standing.leader);
+    let members = &context.cluster_view.members;
+    let leader = members.iter().find(|member| Some(member.node) == context.cluster_view.leader);
     put_text(&mut reply.body, leader.map_or("", display_address));
     Ok(Progress::Done)
 }
 
 pub fn peers(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    put_list(&mut reply.body, &context.standing.members, |out, member| {
+    put_list(&mut reply.body, &context.cluster_view.members, |out, member| {
         put_text(out, display_address(member))
     });
     Ok(Progress::Done)

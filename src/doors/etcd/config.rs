@@ -4,22 +4,22 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, host_of};
-use quorate_door::Counted;
-use quorate_door::exchange::Exchange;
-use quorate_realms::kv::ops::Allowance;
+use quorate_door::NodeMetrics;
+use quorate_door::exchange::MoverChannels;
+use quorate_realms::kv::ops::StoragePolicy;
 
-use crate::jwt::{Jwt, Options as TokenOptions};
+use crate::jwt::{Jwt, JwtOptions as TokenOptions};
 use crate::state::users::IdleTokens;
 
-/// The number of this door. It must differ from that of every other door.
-pub const DOOR: u32 = 2;
+/// This door's id, which must be unique among all doors.
+pub const DOOR_ID: u32 = 2;
 
 /// The listeners for client calls. The second one never uses TLS.
-pub const CALLS: Listener = Listener { door: DOOR, nth: 0 };
-pub const CALLS_CLEAR: Listener = Listener { door: DOOR, nth: 1 };
+pub const CLIENT_LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
+pub const CLIENT_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 };
 /// The listeners that serve only probes and metrics. The second one never uses TLS.
-pub const PAGES: Listener = Listener { door: DOOR, nth: 2 };
-pub const PAGES_CLEAR: Listener = Listener { door: DOOR, nth: 3 };
+pub const METRICS_LISTENER: Listener = Listener { door: DOOR_ID, index: 2 };
+pub const METRICS_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 3 };
 
 /// The feature level that this door needs. Below it, some members could not apply its commands.
 pub const LEVEL: u16 = 2;
@@ -28,7 +28,7 @@ pub const LEVEL: u16 = 2;
 pub const VERSION: &str = "3.7.3";
 
 /// The cluster version as etcd reports it: [`VERSION`] with patch level 0.
-pub fn minor() -> String {
+pub fn cluster_version() -> String {
     let (minor, _) = VERSION.rsplit_once('.').expect("a release has three numbers");
     format!("{minor}.0")
 }
@@ -36,20 +36,20 @@ pub fn minor() -> String {
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The client URLs of this node, separated by commas.
-    pub url: Option<String>,
+    pub client_urls: Option<String>,
     /// The member name of this node. `None` stands for `node-ID`.
     pub name: Option<String>,
-    /// Whether members' URLs begin with `https`.
-    pub peers_in_tls: bool,
-    /// The key that signs tokens if this node enables authentication. Each process draws a new one.
+    /// Whether peer URLs use `https`.
+    pub has_peer_tls: bool,
+    /// The key that signs tokens if this node enables authentication. Each process generates a new one.
     pub secret: [u8; 32],
     /// The JWT settings. With `None`, the cluster issues simple tokens.
-    pub tokens: Option<TokenOptions>,
-    /// The signer and verifier built from `tokens`.
+    pub jwt_options: Option<TokenOptions>,
+    /// The signer and verifier built from `jwt_options`.
     pub jwt: Option<Arc<Jwt>>,
-    /// With `None`, simple tokens last for a day.
+    /// Expires unused simple tokens. With `None`, simple tokens last for a day.
     pub idle_tokens: Option<Arc<IdleTokens>>,
-    /// The most concurrent calls on a connection.
+    /// The maximum number of concurrent calls per connection.
     pub streams_max: usize,
     /// The bcrypt cost. Each increment doubles the time of a hash.
     pub password_cost: u32,
@@ -58,70 +58,71 @@ pub struct Config {
     /// Whether to serve the v2 API, which has no authentication.
     pub has_v2: bool,
     /// The interval between progress notifications of an idle watch.
-    pub progress: Nanos,
+    pub progress_interval: Nanos,
     /// The quota and history retention that this node proposes at startup. The latest proposal holds for the whole cluster.
-    pub allowance: Option<Allowance>,
+    pub storage_policy: Option<StoragePolicy>,
     /// The origins allowed by CORS. An empty list allows all.
-    pub origins: Vec<String>,
+    pub cors_origins: Vec<String>,
     /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
     /// all.
-    pub hosts: Vec<String>,
-    /// Whether to refuse a change of the members that leaves no majority of steady links (`--strict-reconfig-check`).
+    pub allowed_hosts: Vec<String>,
+    /// Whether to reject a membership change after which no majority of members would have stable connections
+    /// (`--strict-reconfig-check`).
     pub is_reconfig_strict: bool,
     /// The node's counters, set once the pipeline has started. They show which links are up.
-    pub counted: Arc<OnceLock<Arc<Counted>>>,
-    /// The way to the node's mover, if it is configured for a move.
-    pub exchange: Option<Arc<Exchange>>,
+    pub node_metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
+    /// The channels to the node's mover, if a move is configured.
+    pub mover: Option<Arc<MoverChannels>>,
     /// The memory for relayed requests.
-    pub forwarded: quorate_door::Budget,
+    pub forward_budget: quorate_door::Budget,
 }
 
 impl Config {
-    /// A simple token ends when it has not been used for this long.
+    /// Makes simple tokens expire after they have been unused for `ttl`.
     pub fn set_token_ttl(&mut self, ttl: Nanos) {
         self.idle_tokens = Some(Arc::new(IdleTokens::new(ttl)));
     }
 
     pub(crate) fn peer_scheme(&self) -> &'static str {
-        if self.peers_in_tls { "https" } else { "http" }
+        if self.has_peer_tls { "https" } else { "http" }
     }
 
     /// Whether this `Host` is accepted without TLS.
     pub(crate) fn allows_host(&self, host: &str) -> bool {
-        self.hosts.is_empty() || self.hosts.iter().any(|known| known == host_of(host))
+        self.allowed_hosts.is_empty() || self.allowed_hosts.iter().any(|allowed| allowed == host_of(host))
     }
 
     /// The value of `Access-Control-Allow-Origin` for a request from `origin`. Empty if the origin is not allowed.
-    pub(crate) fn allowed(&self, origin: Option<String>) -> String {
-        if self.origins.is_empty() {
+    pub(crate) fn cors_origin(&self, origin: Option<String>) -> String {
+        if self.cors_origins.is_empty() {
             return "*".into();
         }
-        origin.filter(|origin| self.origins.contains(origin)).unwrap_or_default()
+        origin.filter(|origin| self.cors_origins.contains(origin)).unwrap_or_default()
     }
 }
 
 impl Default for Config {
     fn default() -> Config {
         Config {
-            url: None,
+            client_urls: None,
             name: None,
-            peers_in_tls: false,
+            has_peer_tls: false,
             secret: [7; 32],
-            tokens: None,
+            jwt_options: None,
             jwt: None,
             idle_tokens: None,
             streams_max: quorate_wire::server::STREAMS_MAX,
             password_cost: 10, // etcd's default: about 50 ms for a hash.
             per_address_max: 0,
             has_v2: false,
-            progress: Nanos::from_millis(600_000),
-            allowance: None,
-            origins: Vec::new(),
-            hosts: Vec::new(),
+            progress_interval: Nanos::from_millis(600_000),
+            storage_policy: None,
+            cors_origins: Vec::new(),
+            allowed_hosts: Vec::new(),
             is_reconfig_strict: false,
-            counted: Arc::default(),
-            exchange: None,
-            forwarded: Default::default(),
+            node_metrics: Arc::default(),
+            mover: None,
+            forward_budget: Default::default(),
         }
     }
 }

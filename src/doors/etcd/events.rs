@@ -2,22 +2,22 @@
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{ConnId, Nanos};
-use quorate_door::{Answer, Cx, Outcome, Stop, Taken, watch};
+use quorate_door::{Consumed, Cx, Outcome, ReadResult, StopReason, watch};
 use quorate_wire::http2::PREFACE;
 use quorate_wire::server::Event;
 
-use crate::codec::calls::Request;
-use crate::codec::grpc::{self, NO_LEADER, TIMED_OUT, code, refusal};
+use crate::codec::grpc::{self, NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};
+use crate::codec::methods::RequestHeaders;
 use crate::config::LEVEL;
-use crate::realm::{IGNORED, LOGIN, PRECHECK, PROBE, RESOLVE, V2_API};
-use crate::respond::room;
-use crate::services::watch::OF_WATCHES;
-use crate::state::call::{Phase, left_behind};
-use crate::state::lane::Etcd;
-use crate::state::recipe::Leftover;
+use crate::realm::{PRECHECK, TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API};
+use crate::respond::output_capacity;
+use crate::services::watch::TOKEN_WATCH_MASK;
+use crate::state::call::{Phase, orphaned_key};
+use crate::state::edge::Etcd;
+use crate::state::recipe::OrphanedKey;
 use crate::state::session::{Connection, Session};
-use crate::state::waits::Waits;
+use crate::state::v2_waiters::V2Waiters;
 
 /// How long a new connection waits for the cluster to reach this door's feature level, and how often it checks.
 const LEVEL_TIMEOUT: Nanos = Nanos(5_000_000_000);
@@ -26,213 +26,228 @@ const LEVEL_POLL: Nanos = Nanos(20_000_000);
 const NO_LEADER_TIMEOUT: Nanos = Nanos(3_000_000_000);
 
 impl Session {
-    pub fn on_bytes(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
+    pub fn on_bytes(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         if self.conn.is_none() {
             // A new cluster reaches the level quickly. A rolling upgrade takes longer, so the wait is bounded.
-            if cx.standing().level < LEVEL && cx.now.since(self.since) < LEVEL_TIMEOUT {
-                cx.alarm(cx.now.plus(LEVEL_POLL));
-                return Taken { bytes: 0, stop: Stop::Session };
+            if cx.cluster_view().level < LEVEL && cx.now.since(self.connected_at) < LEVEL_TIMEOUT {
+                cx.set_alarm(cx.now.plus(LEVEL_POLL));
+                return Consumed { bytes: 0, stop: StopReason::SessionBusy };
             }
-            let known = bytes.len().min(3);
-            let is_grpc = bytes[..known] == PREFACE[..known];
-            if is_grpc && known < 3 {
-                return Taken { bytes: 0, stop: Stop::Frame(3) };
+            let prefix_len = bytes.len().min(3);
+            let is_grpc = bytes[..prefix_len] == PREFACE[..prefix_len];
+            if is_grpc && prefix_len < 3 {
+                return Consumed { bytes: 0, stop: StopReason::NeedBytes(3) };
             }
             let http1 = (!is_grpc).then(Http1::default);
-            self.conn = Some(Box::new(Connection::new(http1, door.counts.clone())));
+            self.conn = Some(Box::new(Connection::new(http1, door.metrics.clone())));
             self.conn().server.streams_max = door.config.streams_max;
         }
         if self.conn().http1.is_some() {
             return self.on_http1(door, cx, bytes);
         }
-        let (mut rest, mut has_room) = (bytes, false);
+        let (mut rest, mut has_window) = (bytes, false);
         let stop = loop {
             if self.conn().awaits_permit(cx) {
-                break Stop::Permits;
+                break StopReason::NoPermits;
             }
-            match self.conn().server.next::<Request>(&mut rest, cx.out()) {
-                Ok(Event::Need(bytes)) => break Stop::Frame(bytes),
-                Ok(Event::Request { stream, mut head, end }) => match head.as_http() {
+            match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out()) {
+                Ok(Event::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
+                Ok(Event::Request { stream, mut headers, end_stream }) => match headers.as_http() {
                     // This listener serves no gRPC: respond with 404.
-                    None if !self.has_calls() => self.on_head(door, cx, stream, HttpRequest::default(), end),
+                    None if !self.serves_calls() => {
+                        self.on_http_head(door, cx, stream, HttpRequest::default(), end_stream)
+                    }
                     None => {
-                        self.on_request(door, cx, stream, head, end);
-                        if end {
-                            self.on_content(door, cx, stream, &[], end);
+                        self.on_request(door, cx, stream, headers, end_stream);
+                        if end_stream {
+                            self.on_data(door, cx, stream, &[], end_stream);
                         }
                     }
-                    Some(asked) => {
-                        self.on_head(door, cx, stream, asked, end);
-                        if end {
-                            self.on_body(door, cx, stream, &[], end);
+                    Some(request) => {
+                        self.on_http_head(door, cx, stream, request, end_stream);
+                        if end_stream {
+                            self.on_body(door, cx, stream, &[], end_stream);
                         }
                     }
                 },
-                Ok(Event::Content { stream, bytes, end }) if self.conn().web.contains_key(&stream) => {
-                    self.on_body(door, cx, stream, bytes, end);
+                Ok(Event::Data { stream, bytes, end_stream })
+                    if self.conn().http_streams.contains_key(&stream) =>
+                {
+                    self.on_body(door, cx, stream, bytes, end_stream);
                 }
-                Ok(Event::Content { stream, bytes, end }) => self.on_content(door, cx, stream, bytes, end),
+                Ok(Event::Data { stream, bytes, end_stream }) => {
+                    self.on_data(door, cx, stream, bytes, end_stream)
+                }
                 Ok(Event::Reset { stream }) => self.cancel(door, cx, stream),
-                Ok(Event::Window) => has_room = true, // Flush once after the loop: there may be many updates.
-                Ok(Event::Refused) => door.counts.limits.streams_refused.add(1),
-                Err(fault) => {
-                    self.conn().server.say_goodbye(&fault, cx.out());
-                    cx.hang_up("the client violated the HTTP/2 protocol");
-                    break Stop::Session;
+                Ok(Event::WindowUpdate) => has_window = true, // Flush once after the loop: there may be many updates.
+                Ok(Event::StreamRefused) => door.metrics.limits.streams_refused.add(1),
+                Err(error) => {
+                    self.conn().server.send_goaway(&error, cx.out());
+                    cx.close("the client violated the HTTP/2 protocol");
+                    break StopReason::SessionBusy;
                 }
             }
         };
-        if has_room {
-            self.pump(door, cx);
+        if has_window {
+            self.flush(door, cx);
         }
-        Taken { bytes: bytes.len() - rest.len(), stop }
+        Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    /// Sends buffered output as far as flow control allows, then resumes the calls and watches that waited for room.
-    fn pump(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
-        let room = room(cx);
-        if self.conn().server.pump(room, cx.out()) {
-            cx.alarm_when_read();
+    /// Sends buffered output as far as flow control allows, then resumes the calls and watches that were waiting for buffer
+    /// space.
+    fn flush(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
+        let capacity = output_capacity(cx);
+        if self.conn().server.flush(capacity, cx.out()) {
+            cx.alarm_when_drained();
         }
         if !self.conn().parked.is_empty() {
             self.unpark(door, cx);
         }
-        door.watches.go_on(self, cx);
+        door.watches.resume(self, cx);
     }
 
     /// Cleans up after the connection has closed. Returns the lock and election keys to delete.
-    pub fn leave(&mut self, waits: &mut Waits, id: ConnId) -> Vec<Leftover> {
+    pub fn on_closed(&mut self, v2_waiters: &mut V2Waiters, id: ConnId) -> Vec<OrphanedKey> {
         let Some(conn) = &mut self.conn else { return Vec::new() };
-        let waiters = conn.web.iter_mut().filter_map(|(stream, web)| web.v2()?.waiter(id, *stream));
-        waiters.for_each(|waiter| waits.remove(&waiter));
-        let streams: Vec<u32> = conn.server.calls().map(|(stream, _)| stream).collect();
-        streams.into_iter().for_each(|stream| conn.count_end(None, stream, code::CANCELED));
-        conn.server.calls().filter_map(|(_, call)| left_behind(call)).collect()
+        let waiters =
+            conn.http_streams.iter_mut().filter_map(|(stream, http)| http.v2_request()?.waiter(id, *stream));
+        waiters.for_each(|waiter| v2_waiters.remove(&waiter));
+        let streams: Vec<u32> = conn.server.calls_mut().map(|(stream, _)| stream).collect();
+        streams.into_iter().for_each(|stream| conn.record_call_end(None, stream, code::CANCELED));
+        conn.server.calls_mut().filter_map(|(_, call)| orphaned_key(call)).collect()
     }
 
     pub fn on_outcome(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
-        if token & IGNORED != 0 {
+        if token & TOKEN_IGNORED != 0 {
             return;
         }
         let stream = token as u32;
         let reply = if let Outcome::Done { reply, .. } = outcome { Some(reply) } else { None };
-        if token & V2_API != 0 {
+        if token & TOKEN_V2_API != 0 {
             return self.on_v2_reply(door, cx, stream, reply);
         }
-        if token & RESOLVE != 0 {
-            return self.on_resolved(door, cx, stream, reply);
+        if token & TOKEN_RESOLVE != 0 {
+            return self.on_user_resolved(door, cx, stream, reply);
         }
         let result = match reply {
-            Some(reply) => self.on_reply(door, cx, stream, token & LOGIN != 0, reply),
+            Some(reply) => self.on_write_reply(door, cx, stream, token & TOKEN_LOGIN != 0, reply),
             None if planted::is(Bug::UnknownRefused) => Err(grpc::KEY_NOT_FOUND),
             None => Err(TIMED_OUT),
         };
-        if let Err(refused) = result {
-            self.refuse(cx, stream, &refused);
+        if let Err(rejection) = result {
+            self.reject(cx, stream, &rejection);
         }
     }
 
-    pub fn on_answer(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>) {
-        let found = if let Answer::Found(bytes) = answer { Some(bytes) } else { None };
-        if token & watch::OURS != 0 {
-            return door.watches.on_answer(self, cx, token, found);
+    pub fn on_read_result(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, response: ReadResult<'_>) {
+        let reply_bytes = if let ReadResult::Reply(bytes) = response { Some(bytes) } else { None };
+        if token & watch::TOKEN_BIT != 0 {
+            return door.watches.on_read_result(self, cx, token, reply_bytes);
         }
-        if token & OF_WATCHES != 0 {
-            return self.on_totals_of_watches(door, cx, token, found.unwrap_or_default());
+        if token & TOKEN_WATCH_MASK != 0 {
+            return self.on_watch_totals(door, cx, token, reply_bytes.unwrap_or_default());
         }
         let stream = token as u32;
-        if token & PROBE != 0 {
-            return self.on_probed(door, cx, stream, found);
+        if token & TOKEN_PROBE != 0 {
+            return self.on_probe_read(door, cx, stream, reply_bytes);
         }
-        if token & V2_API != 0 {
-            return self.on_v2_reply(door, cx, stream, found);
+        if token & TOKEN_V2_API != 0 {
+            return self.on_v2_reply(door, cx, stream, reply_bytes);
         }
-        if token & RESOLVE != 0 {
-            return self.on_lookup(door, cx, stream, token & PRECHECK != 0, found);
+        if token & TOKEN_RESOLVE != 0 {
+            return self.on_lookup(door, cx, stream, token & PRECHECK != 0, reply_bytes);
         }
-        let result = match answer {
-            Answer::Found(answer) if token & PRECHECK != 0 => self.on_precheck(door, cx, stream, answer),
-            Answer::Found(reply) => self.on_found(door, cx, stream, reply),
-            Answer::Picture(picture) => self.on_picture(cx, stream, picture),
-            Answer::Changed(verdict) => self.on_changed(door, cx, stream, verdict),
-            Answer::Unconfirmed | Answer::Catalog(_) | Answer::Tree(..) => Err(TIMED_OUT),
+        let result = match response {
+            ReadResult::Reply(response) if token & PRECHECK != 0 => {
+                self.on_precheck(door, cx, stream, response)
+            }
+            ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
+            ReadResult::KvView(view) => self.on_view(cx, stream, view),
+            ReadResult::MemberChange(verdict) => self.on_member_change_result(door, cx, stream, verdict),
+            ReadResult::Unconfirmed | ReadResult::CatalogView(_) | ReadResult::TreeView(..) => Err(TIMED_OUT),
         };
-        if let Err(refused) = result {
-            self.fail(door, cx, stream, &refused);
+        if let Err(rejection) = result {
+            self.fail(door, cx, stream, &rejection);
         }
     }
 
     pub fn on_alarm(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let Some(conn) = &mut self.conn else { return };
-        if conn.alarm <= cx.now {
+        if conn.next_timeout <= cx.now {
             self.expire_calls(door, cx);
         }
         self.on_tick(door, cx);
-        self.step_long(cx);
-        self.pump(door, cx);
+        self.step_next_scan(cx);
+        self.flush(door, cx);
         self.set_alarm(cx);
     }
 
     /// Fails calls that have passed their deadline, and calls that require a leader if there has been none for too long.
     fn expire_calls(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let (now, conn) = (cx.now, self.conn());
-        let is_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.serving;
-        let mut next = Nanos::MAX;
-        let (mut late, mut visited) = (Vec::new(), 0);
-        for (stream, call) in conn.server.calls() {
+        let is_leader_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
+        let mut next_deadline = Nanos::MAX;
+        let (mut expired, mut visited) = (Vec::new(), 0);
+        for (stream, call) in conn.server.calls_mut() {
             visited += 1;
-            if call.until <= now {
+            if call.deadline <= now {
                 let text = "context deadline exceeded";
-                let is_own = !call.has_client_deadline;
-                late.push((stream, if is_own { TIMED_OUT } else { refusal(code::DEADLINE_EXCEEDED, text) }));
-            } else if is_lost && call.has_leader {
-                late.push((stream, NO_LEADER));
+                let is_server_deadline = !call.has_client_deadline;
+                expired.push((
+                    stream,
+                    if is_server_deadline { TIMED_OUT } else { rpc_error(code::DEADLINE_EXCEEDED, text) },
+                ));
+            } else if is_leader_lost && call.requires_leader {
+                expired.push((stream, NO_LEADER));
             } else {
-                let wants_leader = call.has_leader && !cx.serving;
+                let awaits_leader = call.requires_leader && !cx.is_serving;
                 let timeout =
-                    if wants_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
-                next = next.min(call.until).min(timeout);
+                    if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
+                next_deadline = next_deadline.min(call.deadline).min(timeout);
             }
-            if let Phase::Long(long) = &mut call.phase {
-                next = next.min(long.release_if_stalled(now).unwrap_or(Nanos::MAX));
+            if let Phase::RangeScan(scan) = &mut call.phase {
+                next_deadline = next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
             }
         }
-        // A scan visits every call, so a connection with many calls waits longer for the next one: 39 ms at the limit of streams.
-        conn.alarm = next.max(now.plus(Nanos::from_millis(visited / 256)));
-        cx.spend(visited as usize * quorate_base::work::RECORD / 8);
-        for (stream, refused) in late {
-            if self.conn().server.is_answered(stream) {
+        // This check visits every call, so run it less often on a connection with many calls. The delay is 39 ms at the stream
+        // limit.
+        conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(visited / 256)));
+        cx.spend(visited as usize * quorate_base::work::RECORD_COST / 8);
+        for (stream, rejection) in expired {
+            if self.conn().server.is_response_complete(stream) {
                 continue;
             }
-            if let Some(why) = self.conn().timeout_reason(stream).filter(|_| refused != NO_LEADER) {
-                cx.timed_out(why);
+            if let Some(reason) = self.conn().timeout_reason(stream).filter(|_| rejection != NO_LEADER) {
+                cx.log_timeout(reason);
             }
-            self.fail(door, cx, stream, &refused);
+            self.fail(door, cx, stream, &rejection);
         }
     }
 
-    pub fn on_serving(&mut self, cx: &mut Cx<'_>) {
+    pub fn on_serving_changed(&mut self, cx: &mut Cx<'_>) {
         let Some(conn) = &mut self.conn else { return };
-        if !cx.serving {
+        if !cx.is_serving {
             conn.leaderless_since = cx.now;
-            conn.alarm = conn.alarm.min(cx.now.plus(NO_LEADER_TIMEOUT));
+            conn.next_timeout = conn.next_timeout.min(cx.now.plus(NO_LEADER_TIMEOUT));
             self.set_alarm(cx);
         }
     }
 
-    /// Passes the outcome of a key's write to its call. Returns false if the call has already ended.
-    pub(crate) fn on_entered(
+    /// Passes the outcome of writing a lock or election key to its call. Returns false if the call has already ended.
+    pub(crate) fn on_key_created(
         &mut self,
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         outcome: Outcome<'_>,
     ) -> bool {
-        let call = self.conn().server.call(stream);
-        let waits = call.is_some_and(|call| matches!(&call.phase, Phase::Recipe(recipe) if recipe.waits()));
-        if waits {
+        let call = self.conn().server.call_mut(stream);
+        let is_waiting =
+            call.is_some_and(|call| matches!(&call.phase, Phase::Recipe(recipe) if recipe.is_creating_key()));
+        if is_waiting {
             self.on_outcome(door, cx, u64::from(stream), outcome);
         }
-        waits
+        is_waiting
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_base::{der, span};
+use quorate_base::{der, parse_duration};
 use quorate_door::jwt::{Token, public_key};
 use ring::hmac;
 use rustls::SignatureScheme;
@@ -20,10 +20,10 @@ use serde_json::{Value, json};
 
 /// The parsed form of `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct JwtOptions {
     method: &'static str,
-    pub public: Option<PathBuf>,
-    pub private: Option<PathBuf>,
+    pub public_key_path: Option<PathBuf>,
+    pub private_key_path: Option<PathBuf>,
     ttl_s: u64,
 }
 
@@ -48,10 +48,9 @@ pub struct Claims {
     expires_s: u64,
 }
 
-/// The default lifetime of a token, in seconds.
-const TTL_S: u64 = 300;
+const DEFAULT_TTL_S: u64 = 300;
 
-static PAIRS: [(&str, SignatureScheme); 9] = [
+static ASYMMETRIC_METHODS: [(&str, SignatureScheme); 9] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256),
     ("RS384", SignatureScheme::RSA_PKCS1_SHA384),
     ("RS512", SignatureScheme::RSA_PKCS1_SHA512),
@@ -62,34 +61,38 @@ static PAIRS: [(&str, SignatureScheme); 9] = [
     ("ES384", SignatureScheme::ECDSA_NISTP384_SHA384),
     ("EdDSA", SignatureScheme::ED25519),
 ];
-static SECRETS: [(&str, hmac::Algorithm); 3] =
+static HMAC_METHODS: [(&str, hmac::Algorithm); 3] =
     [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
 
-impl Options {
-    /// Returns `None` for `simple`: tokens that only this cluster issues and verifies.
-    pub fn parse(text: &str) -> Result<Option<Options>, String> {
-        let mut words = text.split(',');
-        match words.next() {
-            Some("simple") if words.next().is_none() => return Ok(None),
+impl JwtOptions {
+    /// Parses etcd's `--auth-token` syntax. Returns `None` for `simple`, which selects opaque tokens instead of JWTs.
+    pub fn parse(text: &str) -> Result<Option<JwtOptions>, String> {
+        let mut parts = text.split(',');
+        match parts.next() {
+            Some("simple") if parts.next().is_none() => return Ok(None),
             Some("jwt") => {}
             _ => return Err(format!("{text:?} is neither simple nor jwt,sign-method=METHOD,...")),
         }
-        let mut options = Options { method: "", public: None, private: None, ttl_s: TTL_S };
-        for word in words {
-            let (key, value) = word.split_once('=').unwrap_or((word, ""));
+        let mut options =
+            JwtOptions { method: "", public_key_path: None, private_key_path: None, ttl_s: DEFAULT_TTL_S };
+        for part in parts {
+            let (key, value) = part.split_once('=').unwrap_or((part, ""));
             match key {
                 "sign-method" => {
-                    let known = PAIRS.iter().map(|pair| pair.0).chain(SECRETS.iter().map(|one| one.0));
-                    let all: Vec<_> = known.collect();
-                    let found = all.iter().find(|name| **name == value);
-                    options.method = found.ok_or_else(|| {
-                        format!("unknown sign-method {value:?}; use one of {}", all.join(", "))
+                    let names = ASYMMETRIC_METHODS
+                        .iter()
+                        .map(|pair| pair.0)
+                        .chain(HMAC_METHODS.iter().map(|entry| entry.0));
+                    let methods: Vec<_> = names.collect();
+                    let method_name = methods.iter().find(|name| **name == value);
+                    options.method = method_name.ok_or_else(|| {
+                        format!("unknown sign-method {value:?}; use one of {}", methods.join(", "))
                     })?;
                 }
-                "pub-key" => options.public = Some(value.into()),
-                "priv-key" => options.private = Some(value.into()),
+                "pub-key" => options.public_key_path = Some(value.into()),
+                "priv-key" => options.private_key_path = Some(value.into()),
                 "ttl" => {
-                    options.ttl_s = seconds(value)
+                    options.ttl_s = parse_seconds(value)
                         .ok_or_else(|| format!("invalid ttl {value:?}; use a duration such as 5m"))?
                 }
                 _ => {
@@ -98,10 +101,12 @@ impl Options {
             }
         }
         match &options {
-            Options { method: "", .. } => {
+            JwtOptions { method: "", .. } => {
                 Err("sign-method is missing; add sign-method=RS256, for example".into())
             }
-            Options { private: None, public, method, .. } if public.is_none() || method.starts_with('H') => {
+            JwtOptions { private_key_path: None, public_key_path, method, .. }
+                if public_key_path.is_none() || method.starts_with('H') =>
+            {
                 Err("priv-key is missing; set it to the file with the signing key".into())
             }
             _ => Ok(Some(options)),
@@ -110,48 +115,54 @@ impl Options {
 }
 
 /// Parses a duration of whole seconds, such as `90s`, `5m` or `1h30m`.
-fn seconds(text: &str) -> Option<u64> {
-    let span = span(text).ok()?.0;
-    span.is_multiple_of(1_000_000_000).then_some(span / 1_000_000_000)
+fn parse_seconds(text: &str) -> Option<u64> {
+    let nanos = parse_duration(text).ok()?.0;
+    nanos.is_multiple_of(1_000_000_000).then_some(nanos / 1_000_000_000)
 }
 
 impl Jwt {
     /// `public` and `private` are the contents of the key files.
     pub fn new(
-        options: &Options,
+        options: &JwtOptions,
         public: Option<&[u8]>,
         private: Option<&[u8]>,
         clock: fn() -> u64,
     ) -> Result<Jwt, String> {
-        let Options { method, ttl_s, .. } = *options;
-        if let Some((_, algorithm)) = SECRETS.iter().find(|(name, _)| *name == method) {
+        let JwtOptions { method, ttl_s, .. } = *options;
+        if let Some((_, algorithm)) = HMAC_METHODS.iter().find(|(name, _)| *name == method) {
             let key = Key::Secret(hmac::Key::new(*algorithm, private.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
-        let pair = PAIRS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
+        let pair =
+            ASYMMETRIC_METHODS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
         let (_, scheme) = *pair;
         let private = private.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem)
-                .map_err(|why| format!("priv-key cannot be read: {why}"))?;
-            let key = any_supported_type(&key).map_err(|why| format!("priv-key is not supported: {why}"))?;
-            let fits = key.choose_scheme(&[scheme]).is_some();
-            if fits { Ok(key) } else { Err(format!("priv-key is not a key for {method}")) }
+                .map_err(|error| format!("priv-key cannot be read: {error}"))?;
+            let key =
+                any_supported_type(&key).map_err(|error| format!("priv-key is not supported: {error}"))?;
+            let supports_scheme = key.choose_scheme(&[scheme]).is_some();
+            if supports_scheme { Ok(key) } else { Err(format!("priv-key is not a key for {method}")) }
         });
         let private = private.transpose()?;
-        let own = private.as_ref().and_then(|key| public_key(&key.public_key()?));
-        let given = public.map(|pem| {
-            let of_certificate = || {
+        let derived_key = private.as_ref().and_then(|key| public_key(&key.public_key()?));
+        let configured_key = public.map(|pem| {
+            let from_certificate = || {
                 let certificate = CertificateDer::from_pem_slice(pem).ok()?;
                 Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
             };
-            let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(of_certificate);
+            let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(from_certificate);
             let info =
                 info.ok_or("pub-key cannot be read; expected BEGIN PUBLIC KEY or BEGIN CERTIFICATE")?;
             public_key(&info).ok_or_else(|| "pub-key is not a public key".to_owned())
         });
-        let public = match (own, given.transpose()?) {
-            (Some(own), Some(given)) if own != given => return Err("pub-key does not match priv-key".into()),
-            (own, given) => own.or(given).ok_or("set pub-key or priv-key")?,
+        let public = match (derived_key, configured_key.transpose()?) {
+            (Some(derived_key), Some(configured_key)) if derived_key != configured_key => {
+                return Err("pub-key does not match priv-key".into());
+            }
+            (derived_key, configured_key) => {
+                derived_key.or(configured_key).ok_or("set pub-key or priv-key")?
+            }
         };
         let private = private.map(|key| (key, scheme));
         let key = Key::Pair { public, private };
@@ -162,37 +173,41 @@ impl Jwt {
     pub fn sign(&self, username: &str, revision: u64) -> Option<Vec<u8>> {
         let claims =
             json!({ "username": username, "revision": revision, "exp": (self.clock)() / 1000 + self.ttl_s });
-        let head = json!({ "alg": self.method, "typ": "JWT" });
-        let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
-        let text = format!("{}.{}", part(&head), part(&claims));
-        let signed = match &self.key {
+        let header = json!({ "alg": self.method, "typ": "JWT" });
+        let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
+        let text = format!("{}.{}", encode(&header), encode(&claims));
+        let signature = match &self.key {
             Key::Secret(key) => hmac::sign(key, text.as_bytes()).as_ref().to_vec(),
             Key::Pair { private, .. } => {
                 let (key, scheme) = private.as_ref()?;
-                let signed = key.choose_scheme(&[*scheme])?.sign(text.as_bytes()).ok()?;
-                if self.method.starts_with("ES") { fixed_width(&signed, self.method)? } else { signed }
+                let signature = key.choose_scheme(&[*scheme])?.sign(text.as_bytes()).ok()?;
+                if self.method.starts_with("ES") {
+                    der_to_fixed_width(&signature, self.method)?
+                } else {
+                    signature
+                }
             }
         };
-        Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signed)).into_bytes())
+        Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)).into_bytes())
     }
 
     /// Returns the claims of a token if its signature is valid and it has not expired.
-    pub fn read(&self, token: &[u8]) -> Option<Claims> {
+    pub fn verify(&self, token: &[u8]) -> Option<Claims> {
         let token = Token::parse(token).filter(|token| token.algorithm == self.method)?;
-        let is_good = match &self.key {
-            Key::Secret(key) => hmac::verify(key, token.signed, &token.signature).is_ok(),
+        let is_valid = match &self.key {
+            Key::Secret(key) => hmac::verify(key, token.signing_input, &token.signature).is_ok(),
             Key::Pair { public, .. } => token.is_signed_by(public),
         };
-        claims_of(&token.claims).filter(|claims| is_good && (self.clock)() / 1000 < claims.expires_s)
+        parse_claims(&token.claims).filter(|claims| is_valid && (self.clock)() / 1000 < claims.expires_s)
     }
 }
 
 /// Returns the claims of a token without verifying it.
-pub fn claims(token: &[u8]) -> Option<Claims> {
-    claims_of(&Token::parse(token)?.claims)
+pub fn unverified_claims(token: &[u8]) -> Option<Claims> {
+    parse_claims(&Token::parse(token)?.claims)
 }
 
-fn claims_of(claims: &Value) -> Option<Claims> {
+fn parse_claims(claims: &Value) -> Option<Claims> {
     let expires_s = match &claims["exp"] {
         Value::Null => u64::MAX,
         exp => exp.as_f64()? as u64,
@@ -202,12 +217,12 @@ fn claims_of(claims: &Value) -> Option<Claims> {
 }
 
 /// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to the width of the curve.
-fn fixed_width(signed: &[u8], method: &str) -> Option<Vec<u8>> {
+fn der_to_fixed_width(signature: &[u8], method: &str) -> Option<Vec<u8>> {
     let width = if method == "ES256" { 32 } else { 48 };
-    let (_, mut numbers) = der::take(&mut &signed[..])?;
+    let (_, mut numbers) = der::take_element(&mut &signature[..])?;
     let mut out = Vec::new();
     for _ in 0..2 {
-        let (_, number) = der::take(&mut numbers)?;
+        let (_, number) = der::take_element(&mut numbers)?;
         let number = &number[number.len().saturating_sub(width)..]; // Strip DER's leading zero.
         out.resize(out.len() + width - number.len(), 0);
         out.extend_from_slice(number);
@@ -228,7 +243,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     fn jwt(text: &str, public: Option<&[u8]>, private: Option<&[u8]>, clock: fn() -> u64) -> Jwt {
-        Jwt::new(&Options::parse(text).unwrap().unwrap(), public, private, clock).unwrap()
+        Jwt::new(&JwtOptions::parse(text).unwrap().unwrap(), public, private, clock).unwrap()
     }
 
     #[test]
@@ -244,27 +259,33 @@ mod tests {
                 jwt(&format!("jwt,sign-method={method},priv-key=f,pub-key=f"), public, private, || {
                     1000 * NOW
                 });
-            let reader = jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * NOW);
+            let verifier = jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * NOW);
             let token = signer.sign("ann", 7).unwrap();
-            let wanted = Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW + TTL_S });
-            assert_eq!((reader.read(&token), signer.read(&token)), (wanted, claims(&token)), "{method}");
-            assert_eq!(reader.sign("ann", 7), None);
-            let late =
-                jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * (NOW + TTL_S));
-            assert_eq!(late.read(&token), None, "it has ended");
-            for at in 0..token.len() {
-                let mut other = token.clone();
-                other[at] = if other[at] == b'A' { b'B' } else { b'A' };
-                assert!(reader.read(&other).is_none() || at + 1 == token.len(), "{method} {at}");
+            let expected =
+                Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW + DEFAULT_TTL_S });
+            assert_eq!(
+                (verifier.verify(&token), signer.verify(&token)),
+                (expected, unverified_claims(&token)),
+                "{method}"
+            );
+            assert_eq!(verifier.sign("ann", 7), None);
+            let late_verifier = jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || {
+                1000 * (NOW + DEFAULT_TTL_S)
+            });
+            assert_eq!(late_verifier.verify(&token), None, "it has ended");
+            for index in 0..token.len() {
+                let mut tampered = token.clone();
+                tampered[index] = if tampered[index] == b'A' { b'B' } else { b'A' };
+                assert!(verifier.verify(&tampered).is_none() || index + 1 == token.len(), "{method} {index}");
             }
             // Algorithm confusion: an attacker uses the public key as an HMAC secret.
             let forger = jwt("jwt,sign-method=HS256,priv-key=f", None, public, || 1000 * NOW);
-            assert_eq!(reader.read(&forger.sign("root", 7).unwrap()), None);
+            assert_eq!(verifier.verify(&forger.sign("root", 7).unwrap()), None);
         }
     }
 
     /// Issued by etcd 3.7.3 with the RSA key of these tests.
-    const ETCDS: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.\
+    const ETCD_TOKEN: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.\
         eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmFtZSI6InJvb3QifQ.\
         KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1djFvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAub\
         VZD22lEHon8D_IiPRGBJn-bSf_rd8rHtOOkKsAjH-LZfARKgNzl7hkug2AuEYYXwFgr6VmLMfO8-jPaTJ5_4nMJ_3hg3JeDHIvWM6-tlXNiDc-\
@@ -272,20 +293,20 @@ mod tests {
         TW63JyrVutvQ";
 
     #[test]
-    fn etcds_tokens_are_read() {
+    fn verifies_token_issued_by_etcd() {
         let public = Some(&include_bytes!("tests/rsa.pub.pem")[..]);
-        let reader = jwt("jwt,sign-method=RS256,pub-key=f", public, None, || 1_797_823_625_000);
-        let wanted = Claims { username: "root".into(), revision: 8, expires_s: 1_797_823_626 };
-        assert_eq!(reader.read(ETCDS.as_bytes()), Some(wanted));
+        let verifier = jwt("jwt,sign-method=RS256,pub-key=f", public, None, || 1_797_823_625_000);
+        let expected = Claims { username: "root".into(), revision: 8, expires_s: 1_797_823_626 };
+        assert_eq!(verifier.verify(ETCD_TOKEN.as_bytes()), Some(expected));
     }
 
     #[test]
     fn options_match_etcd() {
         let options =
-            Options::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
+            JwtOptions::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
         assert_eq!((options.method, options.ttl_s), ("HS384", 4200));
-        assert_eq!(Options::parse("simple"), Ok(None));
-        for (bad, word) in [
+        assert_eq!(JwtOptions::parse("simple"), Ok(None));
+        for (input, expected) in [
             ("jwt", "sign-method"),
             ("jwt,sign-method=none", "RS256"),
             ("jwt,sign-method=HS256,pub-key=a", "priv-key"),
@@ -294,8 +315,8 @@ mod tests {
             ("jwt,sign=RS256", "sign-method"),
             ("other", "simple"),
         ] {
-            let said = Options::parse(bad).unwrap_err();
-            assert!(said.contains(word), "{said}");
+            let error = JwtOptions::parse(input).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The task queue of the password thread. Hashing is slow by design, so it must not run on an edge lane. The same thread renders
-//! the metrics page.
+//! The task queue of the password thread. Hashing is slow by design, so it must not run on an edge. The same thread renders the
+//! metrics page.
 //!
-//! Client addresses take turns, and so do the connections of one address. A call owns its job, so the job ends with the call.
+//! Scheduling is round-robin across client addresses, and across the connections of one address. The queue holds only weak
+//! references to jobs, so ending a call cancels its queued job.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -10,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 
 use quorate_base::ConnId;
-use quorate_observe::Text;
+use quorate_observe::MetricsWriter;
 
 use crate::metrics::Scrape;
 
 /// The call that waits for a job.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    pub lane: u8,
+    pub edge_index: u8,
     pub conn: ConnId,
     pub stream: u32,
 }
@@ -30,27 +31,27 @@ struct Task {
 }
 
 impl Task {
-    fn is_wanted(&self) -> bool {
+    fn is_live(&self) -> bool {
         self.job.strong_count() > 0
     }
 }
 
 #[derive(Default)]
-struct Tasks {
+struct TaskQueues {
     /// Each queue is sorted by rank.
     queues: BTreeMap<IpAddr, VecDeque<Task>>,
-    served: Option<IpAddr>,
+    last_address: Option<IpAddr>,
 }
 
-impl Tasks {
+impl TaskQueues {
     fn pop(&mut self) -> Option<(Caller, Arc<Job>)> {
         loop {
-            let later = self.queues.range((self.served.map_or(Unbounded, Excluded), Unbounded));
-            let address = *later.chain(&self.queues).next()?.0;
+            let next_queues = self.queues.range((self.last_address.map_or(Unbounded, Excluded), Unbounded));
+            let address = *next_queues.chain(&self.queues).next()?.0;
             let queue = self.queues.get_mut(&address)?;
             while let Some(task) = queue.pop_front() {
                 if let Some(job) = task.job.upgrade() {
-                    self.served = Some(address);
+                    self.last_address = Some(address);
                     return Some((task.caller, job));
                 }
             }
@@ -64,116 +65,121 @@ pub enum Job {
     /// Hashes a new password.
     Hash { password: Vec<u8> },
     /// Verifies a password against a stored hash.
-    Check { password: Vec<u8>, hash: Vec<u8> },
+    Verify { password: Vec<u8>, hash: Vec<u8> },
     /// Renders the metrics page.
-    Page(Box<Scrape>),
+    RenderMetrics(Box<Scrape>),
 }
 
-/// Writes the node-wide metrics, to which a single lane has no access.
-pub type Page = Box<dyn Fn(&mut Text, &Scrape) + Send + Sync>;
+/// Writes the node-wide metrics, which a single edge cannot access.
+pub type MetricsCallback = Box<dyn Fn(&mut MetricsWriter, &Scrape) + Send + Sync>;
 
 /// A job's result: the new hash, the verified hash or the page. `None` if the job failed or the password was wrong.
-pub type Hash = Option<Vec<u8>>;
+pub type JobResult = Option<Vec<u8>>;
 
-/// The queues between a node's lanes and its password thread.
-pub struct Passwords {
+/// The queues between a node's edges and its password thread.
+pub struct PasswordWorker {
     /// The bcrypt cost. Each increment doubles the time of a hash.
     cost: u32,
-    tasks: Mutex<Tasks>,
-    wake: Condvar,
-    lanes: Vec<Done>,
-    page: OnceLock<Page>,
+    tasks: Mutex<TaskQueues>,
+    task_ready: Condvar,
+    completions: Vec<Completions>,
+    write_metrics: OnceLock<MetricsCallback>,
 }
 
 #[derive(Default)]
-struct Done {
-    all: Mutex<Vec<(Caller, Hash)>>,
-    any: AtomicBool,
+struct Completions {
+    results: Mutex<Vec<(Caller, JobResult)>>,
+    has_results: AtomicBool,
 }
 
-/// The most queued jobs of one address, and of one connection. Further logins are rejected.
-const PER_ADDRESS: usize = 1000;
-const PER_CONNECTION: usize = 64;
+/// Limits on queued jobs. Logins beyond these limits are rejected.
+const JOBS_PER_ADDRESS_MAX: usize = 1000;
+const JOBS_PER_CONNECTION_MAX: usize = 64;
 
-impl Passwords {
-    pub fn new(cost: u32, lanes: usize) -> Passwords {
-        Passwords {
+impl PasswordWorker {
+    pub fn new(cost: u32, edge_count: usize) -> PasswordWorker {
+        PasswordWorker {
             cost,
             tasks: Mutex::default(),
-            wake: Condvar::new(),
-            page: OnceLock::new(),
-            lanes: (0..lanes.max(1)).map(|_| Done::default()).collect(),
+            task_ready: Condvar::new(),
+            write_metrics: OnceLock::new(),
+            completions: (0..edge_count.max(1)).map(|_| Completions::default()).collect(),
         }
     }
 
     /// Registers the writer of the node-wide metrics.
-    pub fn show(&self, page: Page) {
-        let _ = self.page.set(page);
+    pub fn set_metrics_callback(&self, write_metrics: MetricsCallback) {
+        let _ = self.write_metrics.set(write_metrics);
     }
 
     /// Queues a job. Returns false if the client has used up its share of the queue.
-    pub fn submit(&self, from: IpAddr, caller: Caller, job: &Arc<Job>) -> bool {
+    pub fn submit(&self, address: IpAddr, caller: Caller, job: &Arc<Job>) -> bool {
         let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
-        let queue = tasks.queues.entry(from).or_default();
-        queue.retain(Task::is_wanted);
-        let is_own = |task: &&Task| (task.caller.lane, task.caller.conn) == (caller.lane, caller.conn);
-        let rank = queue.iter().filter(is_own).count();
-        if queue.len() >= PER_ADDRESS || rank >= PER_CONNECTION {
+        let queue = tasks.queues.entry(address).or_default();
+        queue.retain(Task::is_live);
+        let is_same_conn =
+            |task: &&Task| (task.caller.edge_index, task.caller.conn) == (caller.edge_index, caller.conn);
+        let rank = queue.iter().filter(is_same_conn).count();
+        if queue.len() >= JOBS_PER_ADDRESS_MAX || rank >= JOBS_PER_CONNECTION_MAX {
             return false;
         }
-        let at = match **job {
-            Job::Page(_) if rank == 0 => 0, // Fast, so it goes first.
+        let index = match **job {
+            Job::RenderMetrics(_) if rank == 0 => 0, // Rendering is fast, so it skips the queue.
             _ => queue.partition_point(|task| task.rank <= rank),
         };
-        queue.insert(at, Task { caller, rank, job: Arc::downgrade(job) });
-        self.wake.notify_one();
+        queue.insert(index, Task { caller, rank, job: Arc::downgrade(job) });
+        self.task_ready.notify_one();
         true
     }
 
-    /// Takes the finished jobs of a lane.
-    pub fn take(&self, lane: u8) -> Vec<(Caller, Hash)> {
-        let done = &self.lanes[usize::from(lane)];
-        if !done.any.swap(false, Ordering::Acquire) {
+    /// Takes the results of an edge's finished jobs.
+    pub fn take_results(&self, edge_index: u8) -> Vec<(Caller, JobResult)> {
+        let completions = &self.completions[usize::from(edge_index)];
+        // Clear the flag before taking the results. The worker sets it after each push, so no result is missed.
+        if !completions.has_results.swap(false, Ordering::Acquire) {
             return Vec::new();
         }
-        std::mem::take(&mut *done.all.lock().expect("the lock is not poisoned"))
+        std::mem::take(&mut *completions.results.lock().expect("the lock is not poisoned"))
     }
 
-    /// Whether `work` would return without waiting.
+    /// Whether `run_next_job` would return without waiting.
     pub fn has_tasks(&self) -> bool {
-        self.tasks.lock().is_ok_and(|tasks| tasks.queues.values().flatten().any(Task::is_wanted))
+        self.tasks.lock().is_ok_and(|tasks| tasks.queues.values().flatten().any(Task::is_live))
     }
 
-    pub fn has_done(&self, lane: u8) -> bool {
-        self.lanes[usize::from(lane)].any.load(Ordering::Acquire)
+    pub fn has_results(&self, edge_index: u8) -> bool {
+        self.completions[usize::from(edge_index)].has_results.load(Ordering::Acquire)
     }
 
-    /// Waits for a job and runs it on the calling thread. Returns the lane to wake.
-    pub fn work(&self) -> u8 {
+    /// Waits for a job and runs it on the calling thread. Returns the index of the edge to wake.
+    pub fn run_next_job(&self) -> u8 {
         let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
         let (caller, job) = loop {
             match tasks.pop() {
                 Some(next) => break next,
-                None => tasks = self.wake.wait(tasks).expect("the lock is not poisoned"),
+                None => tasks = self.task_ready.wait(tasks).expect("the lock is not poisoned"),
             }
         };
         drop(tasks);
         let hash = match &*job {
             Job::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
-            Job::Check { password, hash } => {
+            Job::Verify { password, hash } => {
                 let text = std::str::from_utf8(hash).unwrap_or_default();
                 bcrypt::verify(password, text).unwrap_or(false).then(|| hash.clone())
             }
-            Job::Page(scrape) => {
-                let mut text = Text::default();
+            Job::RenderMetrics(scrape) => {
+                let mut text = MetricsWriter::default();
                 scrape.write(&mut text);
-                self.page.get().into_iter().for_each(|page| page(&mut text, scrape));
+                self.write_metrics
+                    .get()
+                    .into_iter()
+                    .for_each(|write_metrics| write_metrics(&mut text, scrape));
                 Some(text.finish().into_bytes())
             }
         };
-        let done = &self.lanes[usize::from(caller.lane)];
-        done.all.lock().expect("the lock is not poisoned").push((caller, hash));
-        done.any.store(true, Ordering::Release);
-        caller.lane
+        let completions = &self.completions[usize::from(caller.edge_index)];
+        completions.results.lock().expect("the lock is not poisoned").push((caller, hash));
+        completions.has_results.store(true, Ordering::Release);
+        caller.edge_index
     }
 }

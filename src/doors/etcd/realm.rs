@@ -3,72 +3,72 @@
 //! Each write or query carries a token that comes back with its reply. The low 32 bits hold the stream id, and the bits above select
 //! the handler.
 
-use quorate_door::{Cx, Level, Write};
-use quorate_realms::core::{self, Announced};
+use quorate_door::{Consistency, Cx, WriteHeader};
+use quorate_realms::core::{self, Announcement};
 use quorate_realms::kv::ops::{self, Alarm, Op, Query, alarm};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-use crate::codec::grpc::{Refusal, code, refusal};
+use crate::codec::grpc::{Rejection, code, rpc_error};
 use crate::codec::write;
 use crate::config::{Config, LEVEL};
 
 /// Token bit: the read belongs to a probe or a metrics scrape.
-pub(crate) const PROBE: u64 = 1 << 33;
+pub(crate) const TOKEN_PROBE: u64 = 1 << 33;
 
 /// Token bit: the outcome of the write is ignored.
-pub(crate) const IGNORED: u64 = 1 << 32;
+pub(crate) const TOKEN_IGNORED: u64 = 1 << 32;
 /// Token bit: the read or write looks up the user of an auth token or a certificate.
-pub(crate) const RESOLVE: u64 = 1 << 34;
+pub(crate) const TOKEN_RESOLVE: u64 = 1 << 34;
 /// Token bit: the write logs a user in.
-pub(crate) const LOGIN: u64 = 1 << 35;
+pub(crate) const TOKEN_LOGIN: u64 = 1 << 35;
 
 /// The kinds of alarms and their names.
 pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORRUPT, "CORRUPT")];
 
-/// Token bit: the door's own write creates the key of a lock or election. The low bits hold the number of its entry.
-pub const ENTERED: u64 = 1 << 36;
+/// Token bit: an internal write creates the key of a lock or election. The low bits identify the pending request.
+pub const TOKEN_RECIPE_KEY: u64 = 1 << 36;
 
-/// Token bit: the door's own write or read is the mover's. The low bits hold the mover's number for it.
-pub(crate) const MOVER: u64 = 1 << 37;
+/// Token bit: the write or read was issued for the mover. The low bits hold the mover's request id.
+pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
 
 /// Token bit: the write or read belongs to the v2 API.
-pub(crate) const V2_API: u64 = 1 << 36;
+pub(crate) const TOKEN_V2_API: u64 = 1 << 36;
 
-/// Token bit: the read is a precheck. Together with `RESOLVE`, it is that of a simple token, which is then looked up in the log.
+/// Token bit: the read is a precheck. Together with `TOKEN_RESOLVE`, it is that of a simple token, which is then looked up in the log.
 pub(crate) const PRECHECK: u64 = 1 << 38;
 
-/// A write to the keys, on behalf of `user`.
-pub(crate) fn kv_write(user: u32) -> Write {
-    Write { realm: RealmId::Kv, kind: ops::WRITE, feature: 0, principal: user, session: 0, request: 0 }
+/// Returns the header for a key-value write on behalf of `user`.
+pub(crate) fn kv_write(user: u32) -> WriteHeader {
+    WriteHeader { realm: RealmId::Kv, kind: ops::WRITE, feature: 0, principal: user, session: 0, request: 0 }
 }
 
-/// Requests a picture of all keys. The realm checks that `cx.user` may read the given range.
-pub(crate) fn read_picture(cx: &mut Cx<'_>, level: Level, token: u64, key: &[u8], end: &[u8]) {
-    cx.read(RealmId::Kv, level, token, |out| {
-        out.push(ops::PICTURE);
-        ops::write_range(out, key, end, &ops::Bounds::default());
+/// Requests a read view of the key space. The realm checks that `cx.user` may read the given range.
+pub(crate) fn request_view(cx: &mut Cx<'_>, consistency: Consistency, token: u64, key: &[u8], end: &[u8]) {
+    cx.read(RealmId::Kv, consistency, token, |out| {
+        out.push(ops::READ_VIEW);
+        ops::write_range(out, key, end, &ops::RangeParams::default());
     });
 }
 
-pub(crate) fn read_totals(cx: &mut Cx<'_>, level: Level, token: u64) {
+pub(crate) fn read_totals(cx: &mut Cx<'_>, consistency: Consistency, token: u64) {
     let query = Query::Totals.encode();
-    cx.read(RealmId::Kv, level, token, |out| out.extend_from_slice(&query));
+    cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
 }
 
 /// Validates `op` (see `write::encode`) and proposes it on behalf of `cx.user`.
-pub(crate) fn propose(cx: &mut Cx<'_>, token: u64, op: Op) -> Result<(), Refusal> {
+pub(crate) fn propose(cx: &mut Cx<'_>, token: u64, op: Op) -> Result<(), Rejection> {
     let payload = write::encode(op)?;
     cx.write(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
     Ok(())
 }
 
-pub fn malformed() -> Refusal {
-    refusal(code::INTERNAL, "the state machine returned a malformed reply")
+pub fn malformed_reply() -> Rejection {
+    rpc_error(code::INTERNAL, "the state machine returned a malformed reply")
 }
 
-pub(crate) fn ok_reply(mut bytes: &[u8]) -> Result<Reply<'_>, Refusal> {
-    match Reply::take(&mut bytes).ok_or(malformed())? {
+pub(crate) fn ok_reply(mut bytes: &[u8]) -> Result<Reply<'_>, Rejection> {
+    match Reply::decode(&mut bytes).ok_or(malformed_reply())? {
         reply if reply.status == Status::Ok => Ok(reply),
         reply => Err(reply.status.into()),
     }
@@ -80,27 +80,27 @@ pub struct Totals<'a>(&'a [[u8; 8]]);
 impl<'a> Totals<'a> {
     const WORDS: usize = 9;
 
-    pub fn of(body: &'a [u8]) -> Totals<'a> {
+    pub fn new(body: &'a [u8]) -> Totals<'a> {
         Totals(body.as_chunks().0)
     }
 
-    /// Returns word `at`, or 0 if the reply is shorter.
-    pub fn word(&self, at: usize) -> u64 {
-        self.0.get(at).map_or(0, |word| u64::from_le_bytes(*word))
+    /// Returns word `index`, or 0 if the reply is shorter.
+    pub fn word(&self, index: usize) -> u64 {
+        self.0.get(index).map_or(0, |word| u64::from_le_bytes(*word))
     }
 
     pub fn alarms(&self) -> impl Iterator<Item = Alarm> {
-        alarms(self.0.get(Totals::WORDS..).unwrap_or_default())
+        decode_alarms(self.0.get(Totals::WORDS..).unwrap_or_default())
     }
 
     /// The names of the active alarms.
-    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+    pub fn alarm_names(&self) -> impl Iterator<Item = &'static str> {
         self.alarms()
             .filter_map(|alarm| ALARMS.iter().find(|(kind, _)| *kind == alarm.kind).map(|(_, name)| *name))
     }
 }
 
-pub fn alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
+pub fn decode_alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
     let alarm = |[kind, member]: &[[u8; 8]; 2]| Alarm {
         kind: u64::from_le_bytes(*kind),
         member: u64::from_le_bytes(*member),
@@ -108,20 +108,20 @@ pub fn alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
     words.as_chunks().0.iter().map(alarm)
 }
 
-pub fn auth_command(user: u32) -> Write {
-    Write { principal: user, ..kv_command(ops::AUTH) }
+pub fn auth_command(user: u32) -> WriteHeader {
+    WriteHeader { principal: user, ..kv_command(ops::AUTH) }
 }
 
 /// Replicates this node's client URLs and name. Either may be absent.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {
-    let write = Write { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
-    let node = cx.standing().me;
-    let mut text = config.url.clone().unwrap_or_default();
+    let write = WriteHeader { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
+    let node = cx.cluster_view().node_id;
+    let mut text = config.client_urls.clone().unwrap_or_default();
     text.extend(config.name.iter().flat_map(|name| ["\n", name]));
-    cx.write(&write, 0, |out| Announced { node, text: text.as_bytes() }.write(out));
+    cx.write(&write, 0, |out| Announcement { node, text: text.as_bytes() }.write(out));
 }
 
-/// A command for the `kv` realm that requires this door's feature level.
-pub fn kv_command(kind: u8) -> Write {
-    Write { realm: RealmId::Kv, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
+/// Returns the header for a `kv` command that requires this door's feature level.
+pub fn kv_command(kind: u8) -> WriteHeader {
+    WriteHeader { realm: RealmId::Kv, kind, feature: LEVEL, principal: 0, session: 0, request: 0 }
 }

@@ -1,31 +1,31 @@
-//! The node-wide part of the etcd door: its settings and the state that its lanes share.
+//! The node-wide part of the etcd door: its settings and the state that its edges share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
-use quorate_base::keys::{BadConfig, Listen, Size, bad, per_address};
+use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
 use quorate_base::{Origin, keys};
-use quorate_door::{Addresses, Counted, Host, NodeKeys, Places, Seen, Worker};
+use quorate_door::{ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker};
 use quorate_realms::kv::activity::Activity;
-use quorate_realms::kv::ops::{Allowance, Keep};
+use quorate_realms::kv::ops::{Retention, StoragePolicy};
 
-use crate::config::{CALLS, Config};
-use crate::jwt::{Jwt, Options as TokenOptions};
-use crate::metrics::{self, Counts};
-use crate::passwords::Passwords;
-use crate::state::lane::Etcd;
+use crate::config::{CLIENT_LISTENER, Config};
+use crate::jwt::{Jwt, JwtOptions as TokenOptions};
+use crate::metrics::{self, EdgeMetrics};
+use crate::passwords::PasswordWorker;
+use crate::state::edge::Etcd;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
-pub struct History(pub Keep);
+pub struct HistoryRetention(pub Retention);
 
-impl FromStr for History {
+impl FromStr for HistoryRetention {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<History, String> {
+    fn from_str(text: &str) -> Result<HistoryRetention, String> {
         let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
         let unit = match &text[digits.len()..] {
             "h" => Some(3_600_000_000_000),
@@ -34,26 +34,26 @@ impl FromStr for History {
             _ => None,
         };
         let number = digits.parse::<u64>().ok().filter(|number| *number > 0);
-        let keep = match (text, number, unit) {
-            ("budget", ..) => Some(Keep::Budget),
-            ("all", ..) => Some(Keep::All),
-            (_, Some(number), Some(unit)) => number.checked_mul(unit).map(Keep::Span),
-            (_, Some(number), None) if digits == text => Some(Keep::Revisions(number)),
+        let retention = match (text, number, unit) {
+            ("budget", ..) => Some(Retention::Budget),
+            ("all", ..) => Some(Retention::All),
+            (_, Some(number), Some(unit)) => number.checked_mul(unit).map(Retention::Period),
+            (_, Some(number), None) if digits == text => Some(Retention::Revisions(number)),
             _ => None,
         };
-        let why = || {
+        let error = || {
             format!(
                 "{text:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget"
             )
         };
-        keep.map(History).ok_or_else(why)
+        retention.map(HistoryRetention).ok_or_else(error)
     }
 }
 
-impl TryFrom<String> for History {
+impl TryFrom<String> for HistoryRetention {
     type Error = String;
 
-    fn try_from(text: String) -> Result<History, String> {
+    fn try_from(text: String) -> Result<HistoryRetention, String> {
         text.parse()
     }
 }
@@ -69,7 +69,7 @@ keys! {
         pub etcd_quota: Size,
         /// How much history of the keys is kept before the leader compacts it: a time such as 10h, 30m or 5s, a number of
         /// revisions, `all`, or `budget`, which is half a gigabyte [default: all with a quota, else budget]
-        pub etcd_keep: History,
+        pub etcd_keep: HistoryRetention,
         /// The maximum number of etcd connections from one address, or 0 for no limit [default: 1000, no limit on loopback]
         pub etcd_per_address: u32,
         /// The kind of token that etcd clients receive at login: `simple`, or
@@ -80,32 +80,32 @@ keys! {
 
 impl Args {
     /// Returns `None` to keep the cluster's current settings. A quota disables automatic compaction by default.
-    fn allowance(&self) -> Option<Allowance> {
+    fn storage_policy(&self) -> Option<StoragePolicy> {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
-        let usual = if quota > 0 { Keep::All } else { Keep::Budget };
-        let keep = self.etcd_keep.map_or(usual, |History(keep)| keep);
-        (self.etcd_quota.is_some() || self.etcd_keep.is_some()).then_some(Allowance {
+        let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };
+        let retention = self.etcd_keep.map_or(default_retention, |HistoryRetention(retention)| retention);
+        (self.etcd_quota.is_some() || self.etcd_keep.is_some()).then_some(StoragePolicy {
             quota,
-            keep,
+            retention,
             member: 0,
         })
     }
 }
 
 /// Loads the JWT keys.
-fn jwt(options: &TokenOptions, host: &Host) -> Result<Jwt, String> {
-    let read = |file: &Option<PathBuf>| file.as_deref().map(host.read).transpose();
-    let (public, private) = (read(&options.public)?, read(&options.private)?);
+fn load_jwt(options: &TokenOptions, host: &Host) -> Result<Jwt, String> {
+    let read = |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose();
+    let (public, private) = (read(&options.public_key_path)?, read(&options.private_key_path)?);
     Jwt::new(options, public.as_deref(), private.as_deref(), host.wall_ms)
 }
 
 pub struct Server {
     config: Arc<Config>,
-    addresses: Arc<Addresses>,
-    passwords: Arc<Passwords>,
-    /// The counters of each lane.
-    counts: Mutex<Vec<Arc<Counts>>>,
-    /// The realm's counts, and the revision of its users.
+    connection_counts: Arc<ConnectionCounts>,
+    passwords: Arc<PasswordWorker>,
+    /// The counters of each edge.
+    metrics: Mutex<Vec<Arc<EdgeMetrics>>>,
+    /// The `kv` realm's operation counts and its auth revision.
     activity: Arc<Mutex<(Activity, u64)>>,
 }
 
@@ -114,76 +114,86 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Etcd;
 
-    fn check(args: &Args, node: &NodeKeys<'_>) -> Result<(Places, Config), BadConfig> {
-        let at = args.etcd.and_then(Listen::at);
-        let url = at.map(|at| {
+    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+        let address = args.etcd.and_then(Listen::address);
+        let url = address.map(|address| {
             // Clients cannot dial a wildcard address, so advertise the IP of the peer address.
-            let ip = node.peer.filter(|_| at.ip().is_unspecified()).map_or(at.ip(), |peer| peer.ip());
-            let scheme = if node.in_tls { "https" } else { "http" };
-            format!("{scheme}://{}", SocketAddr::from((ip, at.port())))
+            let ip =
+                node.peer.filter(|_| address.ip().is_unspecified()).map_or(address.ip(), |peer| peer.ip());
+            let scheme = if node.has_tls { "https" } else { "http" };
+            format!("{scheme}://{}", SocketAddr::from((ip, address.port())))
         });
         let tokens = args.etcd_auth_token.as_deref().map_or(Ok(None), TokenOptions::parse);
         let config = Config {
-            url,
-            peers_in_tls: node.in_tls,
-            per_address_max: args.etcd_per_address.or(at.map(per_address)).unwrap_or(0),
-            allowance: args.allowance(),
-            tokens: tokens.map_err(|why| bad("etcd-auth-token", why))?,
+            client_urls: url,
+            has_peer_tls: node.has_tls,
+            per_address_max: args.etcd_per_address.or(address.map(default_conns_per_address)).unwrap_or(0),
+            storage_policy: args.storage_policy(),
+            jwt_options: tokens.map_err(|error| config_error("etcd-auth-token", error))?,
             ..Config::default()
         };
-        Ok((at.map(|at| (CALLS, at)).into_iter().collect(), config))
+        Ok((address.map(|address| (CLIENT_LISTENER, address)).into_iter().collect(), config))
     }
 
-    fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        let mut config =
-            Config { exchange: host.exchange.clone(), forwarded: host.forwarded.clone(), ..config.clone() };
-        let jwt = config.tokens.as_ref().map(|options| jwt(options, host)).transpose();
-        config.jwt = jwt.map_err(|why| bad("etcd-auth-token", why))?.map(Arc::new);
+    fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
+        let mut config = Config {
+            mover: host.mover.clone(),
+            forward_budget: host.forward_budget.clone(),
+            ..config.clone()
+        };
+        let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
+        config.jwt = jwt.map_err(|error| config_error("etcd-auth-token", error))?.map(Arc::new);
         config
             .secret
             .as_chunks_mut::<8>()
             .0
             .iter_mut()
             .for_each(|word| *word = (host.random)().to_le_bytes());
-        let passwords = Passwords::new(config.password_cost, host.lanes);
-        let (addresses, counts, activity) = Default::default();
-        Ok(Server { config: Arc::new(config), addresses, passwords: Arc::new(passwords), counts, activity })
+        let passwords = PasswordWorker::new(config.password_cost, host.edge_count);
+        let (connection_counts, metrics, activity) = Default::default();
+        Ok(Server {
+            config: Arc::new(config),
+            connection_counts,
+            passwords: Arc::new(passwords),
+            metrics,
+            activity,
+        })
     }
 
-    fn lane(&self, origin: Origin) -> Etcd {
-        let (config, addresses) = (self.config.clone(), self.addresses.clone());
-        let door = Etcd::new(origin.lane(), config, addresses, self.passwords.clone());
-        self.counts.lock().expect("the lock is not poisoned").push(door.counts());
+    fn new_door(&self, origin: Origin) -> Etcd {
+        let (config, connection_counts) = (self.config.clone(), self.connection_counts.clone());
+        let door = Etcd::new(origin.edge_id(), config, connection_counts, self.passwords.clone());
+        self.metrics.lock().expect("the lock is not poisoned").push(door.metrics());
         door
     }
 
-    fn see(&self, seen: &Seen<'_>) {
-        if self.config.url.is_some() {
-            let kv = seen.machine.kv();
+    fn observe(&self, state: &NodeState<'_>) {
+        if self.config.client_urls.is_some() {
+            let kv = state.machine.kv();
             *self.activity.lock().expect("the lock is not poisoned") = (*kv.activity(), kv.auth_revision());
         }
-        if let Some(exchange) = &self.config.exchange {
-            exchange.see(seen);
+        if let Some(exchange) = &self.config.mover {
+            exchange.observe(state);
         }
     }
 
     /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
-    fn count(&self, node: &Arc<Counted>) {
-        let _ = self.config.counted.set(node.clone());
-        let (node, lanes) = (node.clone(), self.counts.lock().expect("the lock is not poisoned").clone());
+    fn set_node_metrics(&self, node: &Arc<NodeMetrics>) {
+        let _ = self.config.node_metrics.set(node.clone());
+        let (node, edges) = (node.clone(), self.metrics.lock().expect("the lock is not poisoned").clone());
         let activity = self.activity.clone();
-        self.passwords.show(Box::new(move |text, scrape| {
+        self.passwords.set_metrics_callback(Box::new(move |writer, scrape| {
             let (activity, auth_revision) = *activity.lock().expect("the lock is not poisoned");
-            metrics::write_activity(text, &activity, auth_revision);
-            (node.process)(text);
-            metrics::write(text, &lanes);
-            metrics::write_node(text, &node, scrape);
+            metrics::write_activity(writer, &activity, auth_revision);
+            (node.process)(writer);
+            metrics::write(writer, &edges);
+            metrics::write_node(writer, &node, scrape);
         }));
     }
 
     /// The thread that hashes passwords.
     fn worker(&self) -> Option<Worker> {
         let passwords = self.passwords.clone();
-        Some(Worker { name: "passwords", work: Box::new(move || passwords.work()) })
+        Some(Worker { name: "passwords", work: Box::new(move || passwords.run_next_job()) })
     }
 }

@@ -1,15 +1,15 @@
-//! The native door's configuration and the state that its lanes share.
+//! The native door's configuration and the state that its edges share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_base::Origin;
 use quorate_base::keys;
-use quorate_base::keys::{BadConfig, per_address};
-use quorate_door::{Addresses, Host, NodeKeys, Places};
+use quorate_base::keys::{ConfigError, default_conns_per_address};
+use quorate_door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
 use quorate_realms::core;
 
-use super::sessions::Sessions;
+use super::sessions::SessionRegistry;
 use super::{LISTENER, Native};
 
 keys! {
@@ -34,12 +34,12 @@ pub struct Config {
 }
 
 /// The default limit per address: a tenth of the cluster's capacity.
-const SESSIONS: u32 = core::SESSIONS_MAX as u32 / 10;
+const DEFAULT_SESSIONS_MAX: u32 = core::SESSIONS_MAX as u32 / 10;
 
 pub struct Server {
     config: Config,
-    addresses: Arc<Addresses>,
-    sessions: Arc<Sessions>,
+    addresses: Arc<ConnectionCounts>,
+    sessions: Arc<SessionRegistry>,
 }
 
 impl quorate_door::Server for Server {
@@ -47,18 +47,18 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Native;
 
-    fn check(args: &Args, _: &NodeKeys<'_>) -> Result<(Places, Config), BadConfig> {
-        let at = args.native.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7411)));
-        let per_address_max = args.native_per_address.unwrap_or_else(|| per_address(at));
-        let sessions_max = args.native_sessions_per_address.unwrap_or(SESSIONS);
-        Ok((vec![(LISTENER, at)], Config { per_address_max, sessions_max }))
+    fn validate(args: &Args, _: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+        let address = args.native.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7411)));
+        let per_address_max = args.native_per_address.unwrap_or_else(|| default_conns_per_address(address));
+        let sessions_max = args.native_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
+        Ok((vec![(LISTENER, address)], Config { per_address_max, sessions_max }))
     }
 
-    fn open(config: &Config, _: &Host) -> Result<Server, BadConfig> {
+    fn open(config: &Config, _: &Host) -> Result<Server, ConfigError> {
         Ok(Server { config: config.clone(), addresses: Arc::default(), sessions: Arc::default() })
     }
 
-    fn lane(&self, _: Origin) -> Native {
+    fn new_door(&self, _: Origin) -> Native {
         Native::new(self.addresses.clone(), self.config.per_address_max)
             .limit_sessions(self.sessions.clone(), self.config.sessions_max)
     }

@@ -6,46 +6,48 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_door::watch::{self, Events, Slice, UNREAD_MAX, Want, Watcher, Watching};
-use quorate_door::{Answer, Cx, LISTS_MAX, Level, Outcome, Stop, Taken, Write};
+use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
+use quorate_door::{
+    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader,
+};
 use quorate_realms::kv;
-use quorate_realms::kv::ops::{self, Guarded, Record};
+use quorate_realms::kv::ops::{self, GuardedPut, Record};
 use quorate_realms::reply::{self, Reply, Status};
 use quorate_state::RealmId;
 use rkyv::rancor::Failure;
 
 use crate::Native;
-use crate::precheck::{self, Progress};
-use crate::wire::{self, Ask, Fault, Front, Hello, REQUEST_MAX, Say, Welcome};
+use crate::precheck::{self, PrecheckState};
+use crate::wire::{self, ErrorCode, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
 #[derive(Debug)]
 pub struct Session {
-    pub(super) from: IpAddr,
-    greeted: bool,
-    pub(super) precheck: Progress,
+    pub(super) remote_ip: IpAddr,
+    has_hello: bool,
+    pub(super) precheck: PrecheckState,
     /// Another connection has opened the exactly-once session.
     pub(super) is_resumed: bool,
     /// The exactly-once session that writes belong to; 0 for none.
-    pub(super) client: u64,
+    pub(super) session_id: u64,
     pub(super) ttl: Nanos,
     /// The highest revision that the client saw on earlier connections. Reset to 0 once this node has reached it.
-    seen: u64,
-    /// The connection's watches, numbered by the request that opened them.
-    pub(super) watching: Watching,
+    min_revision: u64,
+    /// The connection's watches. A watch's id is the id of the request that opened it.
+    pub(super) watch_set: WatchSet,
     /// The leases that this connection keeps alive.
     pub(super) leases: Vec<u64>,
-    /// Pending reads of more than one key.
-    lists: Vec<u64>,
+    /// The request ids of the pending reads, other than single-key reads.
+    pending_lists: Vec<u64>,
 }
 
 /// The maximum number of leases that are tracked for one connection.
 const LEASES_MAX: usize = 10_000;
 
-/// Bit 62 of a token, above the request number. Bit 63 is `watch::OURS`.
+/// The purpose of a request, stored in bit 62 of its token, above the request id. Bit 63 is `watch::TOKEN_BIT`.
 mod purpose {
     pub const REPLY: u64 = 0;
-    /// A local read whose revision must be checked against `Session::seen`.
+    /// A local read whose revision must be checked against `Session::min_revision`.
     pub const LOCAL: u64 = 1;
 }
 
@@ -54,148 +56,154 @@ fn token(purpose: u64, request: u64) -> u64 {
 }
 
 /// Rejects a connection whose address has reached the connection limit.
-pub(super) fn turn_away(cx: &mut Cx<'_>) {
-    say_error(cx, 0, &Fault::TooManyConnections.into());
-    cx.hang_up("too many connections from this address");
+pub(super) fn reject_connection(cx: &mut Cx<'_>) {
+    send_error(cx, 0, &ErrorCode::TooManyConnections.into());
+    cx.close("too many connections from this address");
 }
 
 impl Session {
-    pub(super) fn new(from: IpAddr) -> Session {
+    pub(super) fn new(remote_ip: IpAddr) -> Session {
         Session {
-            from,
-            greeted: false,
-            precheck: Progress::None,
+            remote_ip,
+            has_hello: false,
+            precheck: PrecheckState::None,
             is_resumed: false,
-            client: 0,
+            session_id: 0,
             ttl: Nanos(0),
-            seen: 0,
-            watching: Watching::default(),
+            min_revision: 0,
+            watch_set: WatchSet::default(),
             leases: Vec::new(),
-            lists: Vec::new(),
+            pending_lists: Vec::new(),
         }
     }
 
-    pub(super) fn on_bytes(&mut self, door: &mut Native, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
+    pub(super) fn on_bytes(&mut self, door: &mut Native, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
-            let before = rest;
+            let frame_start = rest;
             match wire::take_frame(&mut rest, wire::BODY_MAX) {
-                Ok(Front::Need(bytes)) => break Stop::Frame(bytes),
-                Ok(Front::Frame(..)) if !cx.admits() => {
-                    rest = before;
-                    break Stop::Permits;
+                Ok(ParseResult::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
+                Ok(ParseResult::Frame(..)) if !cx.can_admit() => {
+                    rest = frame_start;
+                    break StopReason::NoPermits;
                 }
-                Ok(Front::Frame(..)) if self.has_enough(cx) => {
-                    rest = before;
-                    break Stop::Session;
+                Ok(ParseResult::Frame(..)) if self.is_backpressured(cx) => {
+                    rest = frame_start;
+                    break StopReason::SessionBusy;
                 }
-                Ok(Front::Frame(head, _)) if self.greeted && self.awaits_precheck(cx, &head) => {
-                    rest = before;
-                    break Stop::Session;
+                Ok(ParseResult::Frame(header, _)) if self.has_hello && self.awaits_precheck(cx, &header) => {
+                    rest = frame_start;
+                    break StopReason::SessionBusy;
                 }
-                Ok(Front::Frame(head, body)) => {
-                    if std::mem::take(&mut self.precheck) != Progress::Answered
-                        && let Err(refusal) = self.on_frame(door, cx, &head, body)
+                Ok(ParseResult::Frame(header, body)) => {
+                    if std::mem::take(&mut self.precheck) != PrecheckState::Responded
+                        && let Err(rejection) = self.on_frame(door, cx, &header, body)
                     {
-                        say_error(cx, head.request, &refusal);
+                        send_error(cx, header.request_id, &rejection);
                     }
                 }
                 Err(malformed) => {
-                    wire::put_frame_with(cx.out(), Say::Error as u8, 0, |out| {
-                        out.extend_from_slice(&(Fault::Malformed as u16).to_le_bytes());
+                    wire::put_frame_with(cx.out(), ResponseKind::Error as u8, 0, |out| {
+                        out.extend_from_slice(&(ErrorCode::Malformed as u16).to_le_bytes());
                         out.extend_from_slice(malformed.to_string().as_bytes());
                     });
-                    cx.hang_up("malformed frame head");
+                    cx.close("malformed frame head");
                 }
             }
-            if cx.is_hanging_up() {
-                break Stop::Session;
+            if cx.is_closing() {
+                break StopReason::SessionBusy;
             }
         };
-        Taken { bytes: bytes.len() - rest.len(), stop }
+        Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
     /// Whether to stop reading requests because of unsent output or pending lists.
-    fn has_enough(&self, cx: &mut Cx<'_>) -> bool {
-        let is_unread = cx.out_len() > UNREAD_MAX;
-        if is_unread {
-            cx.alarm_when_read();
+    fn is_backpressured(&self, cx: &mut Cx<'_>) -> bool {
+        let is_output_full = cx.out_len() > UNSENT_BYTES_MAX;
+        if is_output_full {
+            cx.alarm_when_drained();
         }
-        is_unread || self.lists.len() >= LISTS_MAX
+        is_output_full || self.pending_lists.len() >= PENDING_LISTS_MAX
     }
 
     fn on_frame(
         &mut self,
         door: &mut Native,
         cx: &mut Cx<'_>,
-        head: &wire::Head,
+        header: &wire::Header,
         body: &[u8],
-    ) -> Result<(), Refusal> {
-        let request = head.request;
-        let ask = Ask::from_byte(head.kind).ok_or(Fault::UnknownKind)?;
-        if self.greeted == (ask == Ask::Hello) {
-            cx.hang_up("hello must be the first frame and may not be repeated");
-            return Err(Fault::Malformed.into());
+    ) -> Result<(), Rejection> {
+        let request = header.request_id;
+        let kind = RequestKind::from_byte(header.kind).ok_or(ErrorCode::UnknownKind)?;
+        if self.has_hello == (kind == RequestKind::Hello) {
+            cx.close("hello must be the first frame and may not be repeated");
+            return Err(ErrorCode::Malformed.into());
         }
         if request >= REQUEST_MAX {
-            return Err(Fault::Number.into());
+            return Err(ErrorCode::BadRequestId.into());
         }
-        match ask {
-            Ask::Hello => self.on_hello(door, cx, request, body),
-            Ask::Write => self.on_write(cx, request, body),
-            Ask::Read => self.on_read(cx, Level::Linearizable, purpose::REPLY, request, body),
-            Ask::ReadLocal => {
-                let purpose = if self.seen > 0 { purpose::LOCAL } else { purpose::REPLY };
-                self.on_read(cx, Level::Local, purpose, request, body)
+        match kind {
+            RequestKind::Hello => self.on_hello(door, cx, request, body),
+            RequestKind::Write => self.on_write(cx, request, body),
+            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, purpose::REPLY, request, body),
+            RequestKind::ReadLocal => {
+                let purpose = if self.min_revision > 0 { purpose::LOCAL } else { purpose::REPLY };
+                self.on_read(cx, Consistency::Local, purpose, request, body)
             }
-            Ask::OpenSession => self.on_open(door, cx, request, body),
-            Ask::CloseSession => self.on_close(door, cx, request, body),
-            Ask::Watch => self.on_watch(door, cx, request, body),
-            Ask::CancelWatch => self.on_cancel(door, cx, body),
-            Ask::KeepAlive => self.on_keep_alive(door, cx, request, body),
-            Ask::Ping => {
-                wire::put_frame(cx.out(), Say::Pong as u8, request, &[]);
+            RequestKind::OpenSession => self.on_open(door, cx, request, body),
+            RequestKind::CloseSession => self.on_close(door, cx, request, body),
+            RequestKind::Watch => self.on_watch(door, cx, request, body),
+            RequestKind::CancelWatch => self.on_cancel(door, cx, body),
+            RequestKind::KeepAlive => self.on_keep_alive(door, cx, request, body),
+            RequestKind::Ping => {
+                wire::put_frame(cx.out(), ResponseKind::Pong as u8, request, &[]);
                 Ok(())
             }
         }
     }
 
-    fn on_hello(&mut self, door: &Native, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Refusal> {
+    fn on_hello(
+        &mut self,
+        door: &Native,
+        cx: &mut Cx<'_>,
+        request: u64,
+        body: &[u8],
+    ) -> Result<(), Rejection> {
         let Some(hello) = Hello::decode(body) else {
-            cx.hang_up("malformed hello");
-            return Err(Fault::Malformed.into());
+            cx.close("malformed hello");
+            return Err(ErrorCode::Malformed.into());
         };
-        self.greeted = true;
+        self.has_hello = true;
         self.is_resumed = hello.session != 0;
-        self.seen = if planted::is(Bug::ForgetSeen) { 0 } else { hello.seen };
-        self.join(door, cx, hello.session, hello.ttl_ms);
+        self.min_revision = if planted::is(Bug::ForgetSeen) { 0 } else { hello.last_seen_revision };
+        self.attach(door, cx, hello.session, hello.ttl_ms);
         let welcome = Welcome { body_max: wire::BODY_MAX }.encode();
-        wire::put_frame(cx.out(), Say::Welcome as u8, request, &welcome);
+        wire::put_frame(cx.out(), ResponseKind::Welcome as u8, request, &welcome);
         Ok(())
     }
 
     pub(super) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
-        cx.alarm(if self.client == 0 { Nanos::MAX } else { cx.now.plus(Nanos(self.ttl.0 / 3)) });
+        cx.set_alarm(if self.session_id == 0 { Nanos::MAX } else { cx.now.plus(Nanos(self.ttl.0 / 3)) });
     }
 
-    fn on_write(&mut self, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Refusal> {
-        let archive = ops::Write::open(body).ok_or(Fault::Malformed)?;
+    fn on_write(&mut self, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
+        let archive = ops::Write::open(body).ok_or(ErrorCode::Malformed)?;
         archive.check()?;
-        if self.client != 0 && request == 0 {
-            return Err(Fault::Number.into());
+        if self.session_id != 0 && request == 0 {
+            return Err(ErrorCode::BadRequestId.into());
         }
-        let write = Write {
+        let write = WriteHeader {
             realm: RealmId::Kv,
             kind: ops::WRITE,
             feature: 0,
             principal: 0,
-            session: self.client,
-            request: if self.client == 0 { 0 } else { request },
+            session: self.session_id,
+            request: if self.session_id == 0 { 0 } else { request },
         };
         let token = token(purpose::REPLY, request);
-        match Guarded::of(archive).filter(|_| cx.standing().level >= kv::LEVEL) {
+        match GuardedPut::from_write(archive).filter(|_| cx.cluster_view().level >= kv::LEVEL) {
             Some(guarded) => {
-                let update = Write { kind: ops::UPDATE, feature: kv::LEVEL, ..write };
+                let update = WriteHeader { kind: ops::UPDATE, feature: kv::LEVEL, ..write };
                 cx.write(&update, token, |payload| guarded.write(payload))
             }
             None => cx.write(&write, token, |payload| payload.extend_from_slice(body)),
@@ -206,16 +214,16 @@ impl Session {
     fn on_read(
         &mut self,
         cx: &mut Cx<'_>,
-        level: Level,
+        consistency: Consistency,
         purpose: u64,
         request: u64,
         body: &[u8],
-    ) -> Result<(), Refusal> {
-        let query = ops::Query::open(body).ok_or(Fault::Malformed)?;
+    ) -> Result<(), Rejection> {
+        let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
         if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
-            self.lists.push(request);
+            self.pending_lists.push(request);
         }
-        cx.read(RealmId::Kv, level, token(purpose, request), |query| query.extend_from_slice(body));
+        cx.read(RealmId::Kv, consistency, token(purpose, request), |query| query.extend_from_slice(body));
         Ok(())
     }
 
@@ -225,52 +233,53 @@ impl Session {
         cx: &mut Cx<'_>,
         request: u64,
         body: &[u8],
-    ) -> Result<(), Refusal> {
-        let ask = rkyv::access::<ops::ArchivedHistory, Failure>(body).map_err(|_| Fault::Malformed)?;
-        if ask.key.is_empty() || ask.key.len() > ops::KEY_MAX {
+    ) -> Result<(), Rejection> {
+        let query =
+            rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body).map_err(|_| ErrorCode::Malformed)?;
+        if query.key.is_empty() || query.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
-        if self.watching.has(request) || request == precheck::TOKEN % REQUEST_MAX {
-            return Err(Fault::Number.into());
+        if self.watch_set.contains(request) || request == precheck::TOKEN % REQUEST_MAX {
+            return Err(ErrorCode::BadRequestId.into());
         }
-        let want = Want {
-            key: &ask.key,
-            end: &ask.end,
-            revision: ask.revision.to_native(),
-            sub: ask.sub.to_native(),
-            before: ask.flags.to_native() & ops::flag::BEFORE != 0,
+        let watch = WatchRequest {
+            key: &query.key,
+            end: &query.end,
+            revision: query.revision.to_native(),
+            sub_revision: query.sub_revision.to_native(),
+            with_previous: query.flags.to_native() & ops::flag::PREV_KV != 0,
             user: 0,
         };
-        let level = if self.seen > 0 { Level::Linearizable } else { Level::Local };
-        match door.watches.open(self, cx, request, &want, level) {
+        let consistency = if self.min_revision > 0 { Consistency::Linearizable } else { Consistency::Local };
+        match door.watches.open(self, cx, request, &watch, consistency) {
             true => Ok(()),
-            false => Err(Fault::TooManyWatches.into()),
+            false => Err(ErrorCode::TooManyWatches.into()),
         }
     }
 
-    fn on_cancel(&mut self, door: &mut Native, cx: &mut Cx<'_>, body: &[u8]) -> Result<(), Refusal> {
-        let request = wire::number(body).ok_or(Fault::Malformed)?;
-        let next = door.watches.cancel(self, request).ok_or(Fault::Number)?;
-        say_ended(cx, request, 0, next);
+    fn on_cancel(&mut self, door: &mut Native, cx: &mut Cx<'_>, body: &[u8]) -> Result<(), Rejection> {
+        let request = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
+        let next_revision = door.watches.cancel(self, request).ok_or(ErrorCode::BadRequestId)?;
+        send_watch_ended(cx, request, 0, next_revision);
         Ok(())
     }
 
-    /// The touch reaches the leader before the read does. If the read finds the lease, the lease therefore existed when the touch
-    /// arrived.
+    /// Sends a keep-alive and then reads the lease. The keep-alive reaches the leader first, so if the read finds the lease, the
+    /// lease existed when the keep-alive arrived.
     fn on_keep_alive(
         &mut self,
         door: &mut Native,
         cx: &mut Cx<'_>,
         request: u64,
         body: &[u8],
-    ) -> Result<(), Refusal> {
-        let lease = wire::number(body).ok_or(Fault::Malformed)?;
-        cx.touch(RealmId::Kv, lease);
-        if self.leases.len() < LEASES_MAX && door.keepers.insert((lease, cx.conn), ()).is_none() {
+    ) -> Result<(), Rejection> {
+        let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
+        cx.keep_alive(RealmId::Kv, lease);
+        if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn), ()).is_none() {
             self.leases.push(lease);
         }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
-        cx.read(RealmId::Kv, Level::Linearizable, token(purpose::REPLY, request), |out| {
+        cx.read(RealmId::Kv, Consistency::Linearizable, token(purpose::REPLY, request), |out| {
             out.extend_from_slice(&query);
         });
         Ok(())
@@ -279,126 +288,142 @@ impl Session {
     pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
         let request = token & (REQUEST_MAX - 1);
         match outcome {
-            Outcome::Done { reply, .. } => wire::put_frame(cx.out(), Say::Reply as u8, request, reply),
-            Outcome::Unknown => say_error(cx, request, &Fault::Unknown.into()),
+            Outcome::Done { reply, .. } => {
+                wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply)
+            }
+            Outcome::Unknown => send_error(cx, request, &ErrorCode::UnknownOutcome.into()),
         }
     }
 
-    pub(super) fn on_answer(&mut self, door: &mut Native, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>) {
-        let found = if let Answer::Found(bytes) = answer { Some(bytes) } else { None };
+    pub(super) fn on_read_result(
+        &mut self,
+        door: &mut Native,
+        cx: &mut Cx<'_>,
+        token: u64,
+        result: ReadResult<'_>,
+    ) {
+        let reply = if let ReadResult::Reply(bytes) = result { Some(bytes) } else { None };
         if token == precheck::TOKEN {
-            return self.on_precheck(cx, found);
+            return self.on_precheck(cx, reply);
         }
-        if token & watch::OURS != 0 {
-            return door.watches.on_answer(self, cx, token, found);
+        if token & watch::TOKEN_BIT != 0 {
+            return door.watches.on_read_result(self, cx, token, reply);
         }
         let request = token & (REQUEST_MAX - 1);
-        if let Some(at) = self.lists.iter().position(|list| *list == request) {
-            self.lists.swap_remove(at);
+        if let Some(index) = self.pending_lists.iter().position(|list| *list == request) {
+            self.pending_lists.swap_remove(index);
         }
-        let Some(bytes) = found else { return say_error(cx, request, &Fault::Unconfirmed.into()) };
+        let Some(bytes) = reply else { return send_error(cx, request, &ErrorCode::Unconfirmed.into()) };
         if token >> 62 == purpose::LOCAL
-            && let Some(Reply { revision, .. }) = Reply::take(&mut &bytes[..])
+            && let Some(Reply { revision, .. }) = Reply::decode(&mut &bytes[..])
         {
-            if revision < self.seen {
-                return say_error(cx, request, &Fault::Behind.into());
+            if revision < self.min_revision {
+                return send_error(cx, request, &ErrorCode::ServerBehind.into());
             }
-            self.seen = 0; // A node's state never goes back.
+            self.min_revision = 0; // A node's revision never decreases.
         }
-        wire::put_frame(cx.out(), Say::Reply as u8, request, bytes);
-        door.watches.go_on(self, cx);
+        wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, bytes);
+        door.watches.resume(self, cx);
     }
 
     pub(super) fn on_alarm(&mut self, door: &mut Native, cx: &mut Cx<'_>) {
-        if !self.greeted {
-            return cx.hang_up("timed out waiting for hello");
+        if !self.has_hello {
+            return cx.close("timed out waiting for hello");
         }
-        if self.client != 0 {
-            cx.touch(RealmId::Core, self.client);
+        if self.session_id != 0 {
+            cx.keep_alive(RealmId::Core, self.session_id);
         }
-        door.watches.go_on(self, cx);
+        door.watches.resume(self, cx);
         self.set_alarm(cx);
     }
 }
 
 impl Watcher for Session {
-    const ASKS_NOW: bool = false;
+    const NEEDS_CURRENT_REVISION: bool = false;
 
-    fn watching(&mut self) -> &mut Watching {
-        &mut self.watching
+    fn watch_set(&mut self) -> &mut WatchSet {
+        &mut self.watch_set
     }
 
     fn is_full(&mut self, cx: &mut Cx<'_>, _request: u64) -> bool {
-        cx.out_len() > UNREAD_MAX
+        cx.out_len() > UNSENT_BYTES_MAX
     }
 
-    fn encode(event: &Record<'_>, before: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize {
+    fn encode(event: &Record<'_>, previous: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize {
         let start = out.len();
         event.write(true, out);
         let length = out.len() - start;
-        before.inspect(|before| before.write(true, out));
+        previous.inspect(|previous| previous.write(true, out));
         length
     }
 
-    fn say_opened(&mut self, cx: &mut Cx<'_>, request: u64, next: u64, _now: Option<u64>) {
-        wire::put_frame_with(cx.out(), Say::Reply as u8, request, |out| reply::bare(out, Status::Ok, next));
-    }
-
-    fn say_events(&mut self, cx: &mut Cx<'_>, request: u64, revision: u64, events: Events<'_>) {
-        wire::put_frame_with(cx.out(), Say::Event as u8, request, |out| {
-            let length: usize = events.all().map(|(_, bytes)| bytes.len()).sum();
-            out.extend_from_slice(&revision.to_le_bytes());
-            out.extend_from_slice(&(events.len() as u32).to_le_bytes());
-            out.extend_from_slice(&(length as u32).to_le_bytes());
-            events.all().for_each(|(_, bytes)| out.extend_from_slice(bytes));
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: u64,
+        next_revision: u64,
+        _current_revision: Option<u64>,
+    ) {
+        wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, request, |out| {
+            reply::write_status(out, Status::Ok, next_revision)
         });
     }
 
-    fn say_history(&mut self, cx: &mut Cx<'_>, request: u64, slice: &Slice<'_>) {
-        if !slice.groups.is_empty() {
-            wire::put_frame(cx.out(), Say::Event as u8, request, slice.groups);
+    fn send_events(&mut self, cx: &mut Cx<'_>, request: u64, revision: u64, events: Events<'_>) {
+        wire::put_frame_with(cx.out(), ResponseKind::Event as u8, request, |out| {
+            let length: usize = events.iter().map(|(_, bytes)| bytes.len()).sum();
+            out.extend_from_slice(&revision.to_le_bytes());
+            out.extend_from_slice(&(events.len() as u32).to_le_bytes());
+            out.extend_from_slice(&(length as u32).to_le_bytes());
+            events.iter().for_each(|(_, bytes)| out.extend_from_slice(bytes));
+        });
+    }
+
+    fn send_history(&mut self, cx: &mut Cx<'_>, request: u64, page: &HistoryPage<'_>) {
+        if !page.groups.is_empty() {
+            wire::put_frame(cx.out(), ResponseKind::Event as u8, request, page.groups);
         }
     }
 
-    fn say_ended(&mut self, cx: &mut Cx<'_>, request: u64, why: Option<Status>, next: u64) {
-        match why {
-            Some(status) => say_ended(cx, request, status as u16, next),
-            None => say_error(cx, request, &Fault::Unconfirmed.into()),
+    fn send_canceled(&mut self, cx: &mut Cx<'_>, request: u64, reason: Option<Status>, next_revision: u64) {
+        match reason {
+            Some(status) => send_watch_ended(cx, request, status as u16, next_revision),
+            None => send_error(cx, request, &ErrorCode::Unconfirmed.into()),
         }
     }
 }
 
-fn say_ended(cx: &mut Cx<'_>, request: u64, code: u16, revision: u64) {
-    wire::put_frame_with(cx.out(), Say::WatchEnded as u8, request, |out| {
+fn send_watch_ended(cx: &mut Cx<'_>, request: u64, code: u16, revision: u64) {
+    wire::put_frame_with(cx.out(), ResponseKind::WatchEnded as u8, request, |out| {
         out.extend_from_slice(&u64::from(code).to_le_bytes());
         out.extend_from_slice(&revision.to_le_bytes());
     });
 }
 
 /// Why the door or the realm rejected a frame.
-pub(super) enum Refusal {
-    Door(Fault),
+pub(super) enum Rejection {
+    Door(ErrorCode),
     Realm(Status),
 }
 
-impl From<Fault> for Refusal {
-    fn from(fault: Fault) -> Refusal {
-        Refusal::Door(fault)
+impl From<ErrorCode> for Rejection {
+    fn from(error: ErrorCode) -> Rejection {
+        Rejection::Door(error)
     }
 }
 
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
-        Refusal::Realm(status)
+impl From<Status> for Rejection {
+    fn from(status: Status) -> Rejection {
+        Rejection::Realm(status)
     }
 }
 
-pub(super) fn say_error(cx: &mut Cx<'_>, request: u64, refusal: &Refusal) {
-    let (code, text): (u16, &dyn Display) = match refusal {
-        Refusal::Door(fault) => (*fault as u16, fault),
-        Refusal::Realm(status) => (*status as u16, status),
+pub(super) fn send_error(cx: &mut Cx<'_>, request: u64, rejection: &Rejection) {
+    let (code, text): (u16, &dyn Display) = match rejection {
+        Rejection::Door(error) => (*error as u16, error),
+        Rejection::Realm(status) => (*status as u16, status),
     };
-    wire::put_frame_with(cx.out(), Say::Error as u8, request, |out| {
+    wire::put_frame_with(cx.out(), ResponseKind::Error as u8, request, |out| {
         out.extend_from_slice(&code.to_le_bytes());
         let _ = write!(out, "{text}"); // Writing to a `Vec` cannot fail.
     });

@@ -10,146 +10,150 @@ use std::sync::Mutex;
 
 use quorate_base::Nanos;
 
-/// The most expired sessions that one `open` removes. More than one, so that the table shrinks.
-const FORGOTTEN: usize = 4;
+/// The maximum number of expired sessions that one `reserve` call removes. It exceeds 1 so that the table can shrink.
+const EXPIRIES_PER_OPEN: usize = 4;
 
-/// Shared by all lanes of a node.
+/// Tracks the sessions of each address. Shared by all edges of a node.
 #[derive(Debug, Default)]
-pub struct Sessions(Mutex<Held>);
+pub struct SessionRegistry(Mutex<Inner>);
 
 #[derive(Debug, Default)]
-struct Held {
+struct Inner {
     sessions: BTreeMap<u64, Session>,
-    addresses: BTreeMap<IpAddr, Address>,
+    addresses: BTreeMap<IpAddr, AddressSessions>,
     /// Unused sessions, by expiry time.
-    ending: BTreeSet<(Nanos, u64)>,
+    by_expiry: BTreeSet<(Nanos, u64)>,
 }
 
 #[derive(Debug)]
 struct Session {
     /// The address that opened the session.
-    by: IpAddr,
+    owner_ip: IpAddr,
     /// The number of this node's connections that use the session.
     connections: u32,
     /// When the session became unused, and when it expires.
-    unused: (Nanos, Nanos),
+    idle_period: (Nanos, Nanos),
 }
 
 #[derive(Debug, Default)]
-struct Address {
+struct AddressSessions {
     /// The number of sessions, including those that are being opened.
     count: u32,
     /// The unused sessions, least recently used first.
-    unused: BTreeSet<(Nanos, u64)>,
+    idle: BTreeSet<(Nanos, u64)>,
 }
 
-/// Whether an address has room for a new session.
+/// Whether an address may open a new session.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Room {
-    Free,
-    /// There is room once the caller closes this session.
-    Of(u64),
+pub enum Reservation {
+    Granted,
+    /// Granted, but the caller must close this idle session.
+    Evict(u64),
     /// The address is at its limit, and all its sessions are in use.
-    None,
+    LimitReached,
 }
 
-impl Sessions {
-    fn held<R>(&self, f: impl FnOnce(&mut Held) -> R) -> R {
+impl SessionRegistry {
+    fn with_inner<R>(&self, f: impl FnOnce(&mut Inner) -> R) -> R {
         f(&mut self.0.lock().expect("the lock is not poisoned"))
     }
 
-    /// Reserves a session for an address with the limit `most` (0 for none). Unless the result is `Room::None`, the caller must
-    /// later call `opened` or `failed`.
-    pub fn open(&self, by: IpAddr, most: u32, now: Nanos) -> Room {
-        self.held(|held| {
-            for _ in 0..FORGOTTEN {
-                let Some(&(until, id)) = held.ending.first().filter(|(until, _)| *until <= now) else {
+    /// Reserves a session for an address with the limit `max` (0 for none). Unless the result is `Reservation::LimitReached`, the caller must
+    /// later call `on_opened` or `cancel_reservation`.
+    pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
+        self.with_inner(|inner| {
+            for _ in 0..EXPIRIES_PER_OPEN {
+                let Some(&(expires_at, id)) =
+                    inner.by_expiry.first().filter(|(expires_at, _)| *expires_at <= now)
+                else {
                     break;
                 };
-                held.ending.remove(&(until, id));
-                held.forget(id);
+                inner.by_expiry.remove(&(expires_at, id));
+                inner.remove(id);
             }
-            let address = held.addresses.entry(by.to_canonical()).or_default();
-            let mut room = Room::Free;
-            if most > 0 && address.count >= most {
-                let Some(&(_, id)) = address.unused.first() else { return Room::None };
-                held.forget(id);
-                room = Room::Of(id);
+            let address = inner.addresses.entry(owner_ip.to_canonical()).or_default();
+            let mut reservation = Reservation::Granted;
+            if max > 0 && address.count >= max {
+                let Some(&(_, id)) = address.idle.first() else { return Reservation::LimitReached };
+                inner.remove(id);
+                reservation = Reservation::Evict(id);
             }
-            held.addresses.entry(by.to_canonical()).or_default().count += 1;
-            room
+            inner.addresses.entry(owner_ip.to_canonical()).or_default().count += 1;
+            reservation
         })
     }
 
     /// Records a new session, which no connection uses yet.
-    pub fn opened(&self, by: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
-        self.held(|held| {
-            let by = by.to_canonical();
-            held.sessions.insert(id, Session { by, connections: 0, unused: (now, now.plus(ttl)) });
-            held.rest(id);
+    pub fn on_opened(&self, owner_ip: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
+        self.with_inner(|inner| {
+            let owner_ip = owner_ip.to_canonical();
+            inner
+                .sessions
+                .insert(id, Session { owner_ip, connections: 0, idle_period: (now, now.plus(ttl)) });
+            inner.mark_idle(id);
         });
     }
 
-    pub fn failed(&self, by: IpAddr) {
-        self.held(|held| held.leave(by.to_canonical()));
+    pub fn cancel_reservation(&self, owner_ip: IpAddr) {
+        self.with_inner(|inner| inner.release(owner_ip.to_canonical()));
     }
 
     /// Records that a connection starts using this session.
-    pub fn join(&self, id: u64) {
-        self.held(|held| {
-            held.wake(id);
-            held.sessions.get_mut(&id).into_iter().for_each(|session| session.connections += 1);
+    pub fn attach(&self, id: u64) {
+        self.with_inner(|inner| {
+            inner.mark_active(id);
+            inner.sessions.get_mut(&id).into_iter().for_each(|session| session.connections += 1);
         });
     }
 
     /// Records that a connection stops using this session.
-    pub fn leave(&self, id: u64, ttl: Nanos, now: Nanos) {
-        self.held(|held| {
-            let Some(session) = held.sessions.get_mut(&id) else { return };
+    pub fn detach(&self, id: u64, ttl: Nanos, now: Nanos) {
+        self.with_inner(|inner| {
+            let Some(session) = inner.sessions.get_mut(&id) else { return };
             session.connections = session.connections.saturating_sub(1);
             if session.connections == 0 {
-                session.unused = (now, now.plus(ttl));
-                held.rest(id);
+                session.idle_period = (now, now.plus(ttl));
+                inner.mark_idle(id);
             }
         });
     }
 
     /// Removes a closed session.
-    pub fn closed(&self, id: u64) {
-        self.held(|held| held.forget(id));
+    pub fn on_closed(&self, id: u64) {
+        self.with_inner(|inner| inner.remove(id));
     }
 }
 
-impl Held {
+impl Inner {
     /// Adds a session to the sets of unused sessions.
-    fn rest(&mut self, id: u64) {
+    fn mark_idle(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
-        self.ending.insert((session.unused.1, id));
-        self.addresses.entry(session.by).or_default().unused.insert((session.unused.0, id));
+        self.by_expiry.insert((session.idle_period.1, id));
+        self.addresses.entry(session.owner_ip).or_default().idle.insert((session.idle_period.0, id));
     }
 
     /// Removes a session from the sets of unused sessions.
-    fn wake(&mut self, id: u64) {
+    fn mark_active(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
-        self.ending.remove(&(session.unused.1, id));
-        if let Some(address) = self.addresses.get_mut(&session.by) {
-            address.unused.remove(&(session.unused.0, id));
+        self.by_expiry.remove(&(session.idle_period.1, id));
+        if let Some(address) = self.addresses.get_mut(&session.owner_ip) {
+            address.idle.remove(&(session.idle_period.0, id));
         }
     }
 
-    fn forget(&mut self, id: u64) {
-        self.wake(id);
+    fn remove(&mut self, id: u64) {
+        self.mark_active(id);
         if let Some(session) = self.sessions.remove(&id) {
-            self.leave(session.by);
+            self.release(session.owner_ip);
         }
     }
 
     /// Decrements the address's session count.
-    fn leave(&mut self, by: IpAddr) {
-        if let Some(address) = self.addresses.get_mut(&by) {
+    fn release(&mut self, owner_ip: IpAddr) {
+        if let Some(address) = self.addresses.get_mut(&owner_ip) {
             address.count = address.count.saturating_sub(1);
             if address.count == 0 {
-                self.addresses.remove(&by);
+                self.addresses.remove(&owner_ip);
             }
         }
     }
@@ -167,41 +171,41 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_session_is_evicted() {
-        let sessions = Sessions::default();
+        let sessions = SessionRegistry::default();
         for id in 1..=3 {
-            assert_eq!(sessions.open(ip(1), 3, Nanos(id)), Room::Free);
-            sessions.opened(ip(1), id, TTL, Nanos(id));
-            sessions.join(id);
+            assert_eq!(sessions.reserve(ip(1), 3, Nanos(id)), Reservation::Granted);
+            sessions.on_opened(ip(1), id, TTL, Nanos(id));
+            sessions.attach(id);
         }
-        assert_eq!(sessions.open(ip(1), 3, Nanos(4)), Room::None, "all are in use");
-        assert_eq!(sessions.open(ip(2), 3, Nanos(4)), Room::Free, "another address");
-        sessions.failed(ip(2));
-        sessions.leave(2, TTL, Nanos(5));
-        sessions.leave(1, TTL, Nanos(6));
-        sessions.leave(3, TTL, Nanos(7));
-        sessions.join(2); // The client reconnects.
-        assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::Of(1));
-        assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::Of(3));
-        assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::None, "two are being opened");
-        sessions.failed(ip(1));
-        assert_eq!(sessions.open(ip(1), 3, Nanos(8)), Room::Free);
+        assert_eq!(sessions.reserve(ip(1), 3, Nanos(4)), Reservation::LimitReached, "all are in use");
+        assert_eq!(sessions.reserve(ip(2), 3, Nanos(4)), Reservation::Granted, "another address");
+        sessions.cancel_reservation(ip(2));
+        sessions.detach(2, TTL, Nanos(5));
+        sessions.detach(1, TTL, Nanos(6));
+        sessions.detach(3, TTL, Nanos(7));
+        sessions.attach(2); // The client reconnects.
+        assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Evict(1));
+        assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Evict(3));
+        assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::LimitReached, "two are being opened");
+        sessions.cancel_reservation(ip(1));
+        assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Granted);
     }
 
     #[test]
     fn ended_sessions_leave_no_state() {
-        let sessions = Sessions::default();
+        let sessions = SessionRegistry::default();
         for id in 0..1_000 {
-            let (by, now) = (ip(id as u8), Nanos(id));
-            assert_eq!(sessions.open(by, 0, now), Room::Free);
-            sessions.opened(by, id, TTL, now);
+            let (owner_ip, now) = (ip(id as u8), Nanos(id));
+            assert_eq!(sessions.reserve(owner_ip, 0, now), Reservation::Granted);
+            sessions.on_opened(owner_ip, id, TTL, now);
             match id % 3 {
-                0 => sessions.closed(id),
-                _ => sessions.join(id),
+                0 => sessions.on_closed(id),
+                _ => sessions.attach(id),
             }
-            sessions.leave(id, TTL, now);
+            sessions.detach(id, TTL, now);
         }
-        let held = sessions.0.lock().unwrap();
-        let sizes = [held.sessions.len(), held.addresses.len(), held.ending.len()];
+        let inner = sessions.0.lock().unwrap();
+        let sizes = [inner.sessions.len(), inner.addresses.len(), inner.by_expiry.len()];
         assert!(sizes.iter().all(|size| *size <= 101), "{sizes:?}");
     }
 }

@@ -1,42 +1,42 @@
-//! A test world with an edge and the realms. A queue, which the test advances, replaces the log.
+//! A test harness with an edge stage and the realms. The log is replaced by a queue that the test advances.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_base::ports::{Datagrams, Ended, Listener, Net, NetEvent};
+use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent};
 use quorate_base::{BootCount, ConnId, Identity, Index, Nanos, NodeId, Origin, Rng, Verdict};
-use quorate_doors::etcd::{self, Etcd, Passwords, metrics};
+use quorate_doors::etcd::{self, Etcd, PasswordWorker, metrics};
 use quorate_doors::native::{
     self,
-    wire::{self, Front, Head},
+    wire::{self, Header, ParseResult},
 };
-use quorate_doors::{Bounds, Doors, Standing, consul};
-use quorate_pipeline::edge::{Edge, Lanes, Limits, rig};
-use quorate_pipeline::lane::{Rx, Tx, lane};
-use quorate_pipeline::parcel::{Changes, EdgeIn, EdgeOut, Intake, Outcomes, Reads};
+use quorate_doors::{ClusterView, Doors, RequestLimits, consul};
+use quorate_pipeline::channel::{Rx, Tx, channel};
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels, harness};
+use quorate_pipeline::message::{Changes, EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
 use quorate_realms::kv::ops;
-use quorate_realms::{Applied, Effects, Machine, Stamp};
+use quorate_realms::{ApplyContext, ApplyResult, Effects, Machine};
 use quorate_state::{Command, Envelope, RealmId};
 
-/// Exactly-once sessions that one address may have.
+/// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
 
 /// Records the edge's network calls.
 #[derive(Default)]
-pub struct Wires {
-    pub sending: BTreeMap<ConnId, Vec<u8>>,
+pub struct FakeNet {
+    pub pending_sends: BTreeMap<ConnId, Vec<u8>>,
     pub closed: Vec<ConnId>,
     pub authenticated: Vec<ConnId>,
     /// Sends to these connections do not complete.
-    pub stuck: Vec<ConnId>,
+    pub stalled: Vec<ConnId>,
     /// Sent datagrams, as (listener, destination, bytes).
     pub datagrams: Vec<(Listener, SocketAddr, Vec<u8>)>,
 }
 
-impl Net for Wires {
+impl Net for FakeNet {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        assert!(self.sending.insert(conn, buffer).is_none(), "two sends at once");
+        assert!(self.pending_sends.insert(conn, buffer).is_none(), "two sends at once");
     }
     fn pause(&mut self, _conn: ConnId, _paused: bool) {}
     fn close(&mut self, conn: ConnId) {
@@ -49,102 +49,108 @@ impl Net for Wires {
         panic!("an edge never dials");
     }
 
-    fn send_datagrams(&mut self, by: Listener, all: &Datagrams) {
-        self.datagrams.extend(all.iter().map(|(to, bytes)| (by, to.remote, bytes.to_vec())));
+    fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
+        self.datagrams.extend(datagrams.iter().map(|(to, bytes)| (listener, to.remote, bytes.to_vec())));
     }
 }
 
 pub struct World {
     pub edge: Edge,
     pub machine: Machine,
-    /// The test runs this worker's jobs on its own thread.
-    pub passwords: Arc<Passwords>,
-    /// The etcd door's counters.
-    pub etcd: Arc<metrics::Counts>,
-    pub net: Wires,
+    /// The password worker. Tests run its jobs explicitly, on the test thread.
+    pub password_worker: Arc<PasswordWorker>,
+    pub etcd_counters: Arc<metrics::EdgeMetrics>,
+    pub net: FakeNet,
     pub now: Nanos,
     pub index: u64,
-    /// Commands that are not applied yet. `logged` describes each logged command in one line.
-    pub log: VecDeque<Intake>,
-    pub logged: Vec<String>,
-    order: Rx<EdgeIn>,
-    apply: Rx<Reads>,
+    /// Commands that are not applied yet.
+    pub log: VecDeque<Proposals>,
+    /// A one-line description of each logged command.
+    pub logged_commands: Vec<String>,
+    order_rx: Rx<EdgeIn>,
+    apply_rx: Rx<Reads>,
     from_order: Tx<EdgeOut>,
     from_apply: Tx<EdgeOut>,
     waiting_reads: VecDeque<Reads>,
-    pub touched: Vec<(u8, u64)>,
+    pub keep_alives: Vec<(u8, u64)>,
     /// The source address of new connections.
-    pub from: SocketAddr,
-    /// Parcels of reads that waited for a quorum check.
-    pub checked: usize,
+    pub client_address: SocketAddr,
+    /// The number of `Reads` messages that needed a quorum check.
+    pub quorum_reads: usize,
     /// All pictures of the keys that the edge has received.
-    pub pictures: Vec<quorate_doors::AnyPicture>,
+    pub views: Vec<quorate_doors::WeakView>,
     /// Bytes sent, by connection.
-    got: BTreeMap<ConnId, Vec<u8>>,
+    output: BTreeMap<ConnId, Vec<u8>>,
     generation: u32,
     /// The standing that the edge has.
-    standing: Arc<Standing>,
+    cluster_view: Arc<ClusterView>,
 }
 
 impl World {
-    pub fn new(bounds: Bounds) -> World {
-        World::with(bounds, Machine::new(), 1, 0)
+    pub fn new(limits: RequestLimits) -> World {
+        World::with_state(limits, Machine::new(), 1, 0)
     }
 
-    /// A later boot of the node, over the same state.
-    pub fn with(bounds: Bounds, machine: Machine, boot: u64, index: u64) -> World {
-        World::planned(bounds, machine, boot, index, etcd::Config::default())
+    /// Creates a world with existing state, as after a restart of the node.
+    pub fn with_state(limits: RequestLimits, machine: Machine, boot: u64, index: u64) -> World {
+        World::with_etcd_config(limits, machine, boot, index, etcd::Config::default())
     }
 
-    pub fn planned(bounds: Bounds, machine: Machine, boot: u64, index: u64, plan: etcd::Config) -> World {
-        World::made(bounds, machine, boot, index, plan, consul::Config::default())
-    }
-
-    pub fn made(
-        bounds: Bounds,
+    pub fn with_etcd_config(
+        limits: RequestLimits,
         machine: Machine,
         boot: u64,
         index: u64,
-        plan: etcd::Config,
+        etcd_config: etcd::Config,
+    ) -> World {
+        World::with_configs(limits, machine, boot, index, etcd_config, consul::Config::default())
+    }
+
+    pub fn with_configs(
+        limits: RequestLimits,
+        machine: Machine,
+        boot: u64,
+        index: u64,
+        etcd_config: etcd::Config,
         consul: consul::Config,
     ) -> World {
-        let (to_order, order) = lane(64);
-        let (to_apply, apply) = lane(64);
-        let (from_order, order_in) = lane(64);
-        let (from_apply, apply_in) = lane(64);
-        let lanes = Lanes { to_order, to_apply, from_order: order_in, from_apply: apply_in };
+        let (to_order, order_rx) = channel(64);
+        let (to_apply, apply_rx) = channel(64);
+        let (from_order, order_in) = channel(64);
+        let (from_apply, apply_in) = channel(64);
+        let channels = EdgeChannels { to_order, to_apply, from_order: order_in, from_apply: apply_in };
         let origin = Origin::new(NodeId(1), 0, BootCount(boot));
-        let passwords = Arc::new(Passwords::new(4, 1));
-        let etcd = Etcd::new(0, Arc::new(plan), Arc::default(), passwords.clone());
-        let counts = [etcd.counts()];
-        let shown = counts[0].clone();
-        passwords.show(Box::new(move |text, _| metrics::write(text, &counts)));
+        let password_worker = Arc::new(PasswordWorker::new(4, 1));
+        let etcd_door = Etcd::new(0, Arc::new(etcd_config), Arc::default(), password_worker.clone());
+        let edge_metrics = [etcd_door.metrics()];
+        let etcd_counters = edge_metrics[0].clone();
+        password_worker.set_metrics_callback(Box::new(move |text, _| metrics::write(text, &edge_metrics)));
         let native = Some(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
         let consul = Some(consul::Consul::new(0, consul.into()));
         let consul_dns = Some(crate::consul::dns::door());
-        let doors = Doors { native, etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
+        let doors = Doors { native, etcd: Some(etcd_door), consul, consul_dns, ..Doors::default() };
         World {
-            edge: Edge::new(origin, bounds, Limits::default(), doors, lanes),
+            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, channels),
             machine,
-            passwords,
-            etcd: shown,
-            net: Wires::default(),
+            password_worker,
+            etcd_counters,
+            net: FakeNet::default(),
             now: Nanos(1_000_000_000),
             index,
             log: VecDeque::new(),
-            logged: Vec::new(),
-            order,
-            apply,
+            logged_commands: Vec::new(),
+            order_rx,
+            apply_rx,
             from_order,
             from_apply,
             waiting_reads: VecDeque::new(),
-            touched: Vec::new(),
-            from: "127.0.0.1:9".parse().unwrap(),
-            checked: 0,
-            pictures: Vec::new(),
-            got: BTreeMap::new(),
+            keep_alives: Vec::new(),
+            client_address: "127.0.0.1:9".parse().unwrap(),
+            quorum_reads: 0,
+            views: Vec::new(),
+            output: BTreeMap::new(),
             generation: 0,
-            standing: Arc::default(),
+            cluster_view: Arc::default(),
         }
     }
 
@@ -152,127 +158,131 @@ impl World {
         self.connect_to(slot, native::LISTENER)
     }
 
-    pub fn connect_to(&mut self, slot: u32, at: Listener) -> ConnId {
-        self.connect_as(slot, at, None)
+    pub fn connect_to(&mut self, slot: u32, listener: Listener) -> ConnId {
+        self.connect_as(slot, listener, None)
     }
 
     /// `subject` is the subject of the client's certificate.
-    pub fn connect_as(&mut self, slot: u32, at: Listener, subject: Option<&str>) -> ConnId {
+    pub fn connect_as(&mut self, slot: u32, listener: Listener, subject: Option<&str>) -> ConnId {
         self.generation += 1;
         let conn = ConnId { slot, generation: self.generation };
-        let from = self.from;
-        let by = subject.map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
-        self.edge.on_net(self.now, NetEvent::Accepted { conn, at, from, by }, &mut self.net);
+        let client_address = self.client_address;
+        let identity =
+            subject.map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
+        self.edge.on_net(
+            self.now,
+            NetEvent::Accepted { conn, listener, from: client_address, identity },
+            &mut self.net,
+        );
         conn
     }
 
-    pub fn bytes(&mut self, conn: ConnId, bytes: &[u8]) {
+    pub fn send_bytes(&mut self, conn: ConnId, bytes: &[u8]) {
         self.edge.on_net(self.now, NetEvent::Bytes { conn, bytes }, &mut self.net);
     }
 
-    pub fn datagrams(&mut self, at: Listener, all: &Datagrams) {
-        self.edge.on_net(self.now, NetEvent::Datagrams { at, all }, &mut self.net);
+    pub fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
+        self.edge.on_net(self.now, NetEvent::Datagrams { listener, datagrams }, &mut self.net);
     }
 
-    /// Delivers bytes in random pieces, and sometimes lets the world settle in between.
-    pub fn feed(&mut self, conn: ConnId, mut stream: &[u8], rng: &mut Rng) {
+    /// Delivers bytes in fragments of random size, and sometimes runs until idle between fragments.
+    pub fn send_fragmented(&mut self, conn: ConnId, mut stream: &[u8], rng: &mut Rng) {
         while !stream.is_empty() && !self.net.closed.contains(&conn) {
             let (piece, tail) = stream.split_at(rng.between(1, stream.len() as u64) as usize);
-            self.bytes(conn, piece);
+            self.send_bytes(conn, piece);
             stream = tail;
             if rng.chance(0.3) {
-                self.settle();
+                self.run_until_idle();
             }
         }
     }
 
-    pub fn end(&mut self, conn: ConnId) {
-        self.edge.on_net(self.now, NetEvent::Ended { conn, why: Ended::Closed }, &mut self.net);
-        self.got.remove(&conn);
-        self.net.sending.remove(&conn);
+    pub fn disconnect(&mut self, conn: ConnId) {
+        self.edge.on_net(self.now, NetEvent::Closed { conn, reason: CloseReason::Closed }, &mut self.net);
+        self.output.remove(&conn);
+        self.net.pending_sends.remove(&conn);
     }
 
     /// Runs one turn of the edge and completes its sends.
     pub fn turn(&mut self) -> bool {
         let turn = self.edge.turn(self.now, &mut self.net);
-        let free = |conn: &ConnId| !self.net.stuck.contains(conn);
-        let conns: Vec<ConnId> = self.net.sending.keys().copied().filter(free).collect();
+        let is_writable = |conn: &ConnId| !self.net.stalled.contains(conn);
+        let conns: Vec<ConnId> = self.net.pending_sends.keys().copied().filter(is_writable).collect();
         for &conn in &conns {
-            let mut buffer = self.net.sending.remove(&conn).unwrap();
-            self.got.entry(conn).or_default().extend_from_slice(&buffer);
+            let mut buffer = self.net.pending_sends.remove(&conn).unwrap();
+            self.output.entry(conn).or_default().extend_from_slice(&buffer);
             buffer.clear();
             self.edge.on_net(self.now, NetEvent::Sent { conn, buffer }, &mut self.net);
         }
-        self.take_lanes();
-        turn.again || turn.deadline <= self.now || !conns.is_empty()
+        self.drain_channels();
+        turn.has_more_work || turn.deadline <= self.now || !conns.is_empty()
     }
 
-    fn take_lanes(&mut self) {
-        while let Some(parcel) = self.order.take() {
-            match parcel {
-                EdgeIn::Intake(intake) => {
-                    for command in Command::all(&intake.commands) {
-                        let e = command.envelope;
-                        self.logged.push(format!(
+    fn drain_channels(&mut self) {
+        while let Some(message) = self.order_rx.try_recv() {
+            match message {
+                EdgeIn::Proposals(proposals) => {
+                    for command in Command::decode_all(&proposals.commands) {
+                        let envelope = command.envelope;
+                        self.logged_commands.push(format!(
                             "log {}: realm {} kind {} session {} request {}, {} bytes",
-                            e.sequence,
-                            e.realm,
-                            e.kind,
-                            e.session,
-                            e.request,
+                            envelope.sequence,
+                            envelope.realm,
+                            envelope.kind,
+                            envelope.session,
+                            envelope.request,
                             command.payload.len()
                         ));
                     }
-                    self.log.push_back(intake);
+                    self.log.push_back(proposals);
                 }
                 EdgeIn::Reads(reads) => {
-                    self.checked += 1;
+                    self.quorum_reads += 1;
                     self.waiting_reads.push_back(reads);
                 }
-                EdgeIn::Touches(ids) => self.touched.extend(ids),
-                EdgeIn::Change { tag, .. } => self.say(EdgeOut::Changed { tag, verdict: Verdict::Unknown }),
+                EdgeIn::KeepAlives(ids) => self.keep_alives.extend(ids),
+                EdgeIn::MemberChange { tag, .. } => {
+                    self.send_to_edge(EdgeOut::MemberChangeResult { tag, verdict: Verdict::Unknown })
+                }
             }
         }
-        while let Some(reads) = self.apply.take() {
+        while let Some(reads) = self.apply_rx.try_recv() {
             self.waiting_reads.push_back(reads);
         }
     }
 
-    /// Applies one parcel of commands and answers all pending reads. Returns false if there was nothing to do.
+    /// Applies one `Proposals` message and executes all pending reads. Returns false if there was nothing to do.
     pub fn apply(&mut self) -> bool {
-        let mut moved = false;
-        if let Some(intake) = self.log.pop_front() {
-            self.apply_parcel(&intake);
-            moved = true;
+        let mut made_progress = false;
+        if let Some(proposals) = self.log.pop_front() {
+            self.apply_proposals(&proposals);
+            made_progress = true;
         }
         while let Some(reads) = self.waiting_reads.pop_front() {
-            let answers = rig::read(&self.machine, &reads);
-            self.pictures.extend(answers.pictures.iter().map(|(_, picture)| Arc::downgrade(picture) as _));
-            self.from_apply.send(EdgeOut::Answers(answers));
-            moved = true;
+            let responses = harness::execute_reads(&self.machine, &reads);
+            self.views.extend(responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _));
+            self.from_apply.send(EdgeOut::ReadResponses(responses));
+            made_progress = true;
         }
-        moved
+        made_progress
     }
 
-    fn apply_parcel(&mut self, intake: &Intake) {
+    fn apply_proposals(&mut self, proposals: &Proposals) {
         self.index += 1;
         let index = Index(self.index);
-        let stamp = Stamp { index, wall_ms: 0, ticks: self.now, ..Stamp::default() };
+        let ctx = ApplyContext { index, wall_ms: 0, ticks: self.now, ..ApplyContext::default() };
         let mut outcomes = Outcomes { index, ..Outcomes::default() };
         let mut changes = Changes::default();
-        for command in Command::all(&intake.commands) {
-            let mut effects = Effects::of(true);
+        for command in Command::decode_all(&proposals.commands) {
+            let mut effects = Effects::new(true);
             let applied = loop {
-                match self
-                    .machine
-                    .apply(&stamp, &command, true, &mut effects)
-                    .expect("commands of this build")
+                match self.machine.apply(&ctx, &command, true, &mut effects).expect("commands of this build")
                 {
-                    Applied::Again => {}
+                    ApplyResult::Pending => {}
                     applied => break applied,
                 }
             };
-            assert_eq!(applied, Applied::Done, "stamps are gapless");
+            assert_eq!(applied, ApplyResult::Done, "stamps are gapless");
             outcomes.replies.extend_from_slice(&effects.reply);
             outcomes.items.push((command.envelope.sequence, outcomes.replies.len() as u32));
             if !effects.changes.is_empty() {
@@ -281,34 +291,35 @@ impl World {
             }
         }
         self.machine.end_batch();
-        self.standing.pulse.publish_access_control(&self.machine);
+        self.cluster_view.live.publish_access_control(&self.machine);
         outcomes.changes = Arc::new(changes);
         self.from_apply.send(EdgeOut::Outcomes(outcomes));
     }
 
     /// Simulates the installation of a snapshot that also contains this write.
-    pub fn jump(&mut self, write: &[u8]) {
+    pub fn install_snapshot(&mut self, write: &[u8]) {
         self.index += 1;
-        let stamp = Stamp { index: Index(self.index), wall_ms: 0, ticks: self.now, ..Stamp::default() };
+        let ctx =
+            ApplyContext { index: Index(self.index), wall_ms: 0, ticks: self.now, ..ApplyContext::default() };
         let envelope = Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() };
         let mut effects = Effects::default();
-        let applied = self.machine.apply(&stamp, &Command { envelope, payload: write }, false, &mut effects);
-        assert_eq!(applied, Ok(Applied::Done));
-        self.from_apply.send(EdgeOut::Unknown { below: 1 });
+        let applied = self.machine.apply(&ctx, &Command { envelope, payload: write }, false, &mut effects);
+        assert_eq!(applied, Ok(ApplyResult::Done));
+        self.from_apply.send(EdgeOut::OutcomesUnknown { below_sequence: 1 });
     }
 
-    pub fn say(&mut self, news: EdgeOut) {
-        if let EdgeOut::Standing(standing) = &news {
-            self.standing = standing.clone();
+    pub fn send_to_edge(&mut self, message: EdgeOut) {
+        if let EdgeOut::ClusterView(cluster_view) = &message {
+            self.cluster_view = cluster_view.clone();
         }
-        self.from_order.send(news);
+        self.from_order.send(message);
     }
 
     /// Runs the edge and the log until both are idle.
-    pub fn settle(&mut self) {
+    pub fn run_until_idle(&mut self) {
         for _ in 0..10_000 {
-            let turned = self.turn();
-            if !self.apply() && !turned {
+            let is_busy = self.turn();
+            if !self.apply() && !is_busy {
                 return;
             }
         }
@@ -316,15 +327,15 @@ impl World {
     }
 
     pub fn take_bytes(&mut self, conn: ConnId) -> Vec<u8> {
-        self.got.remove(&conn).unwrap_or_default()
+        self.output.remove(&conn).unwrap_or_default()
     }
 
-    pub fn frames(&mut self, conn: ConnId) -> Vec<(Head, Vec<u8>)> {
+    pub fn take_frames(&mut self, conn: ConnId) -> Vec<(Header, Vec<u8>)> {
         let bytes = self.take_bytes(conn);
         let mut rest = &bytes[..];
         let mut frames = Vec::new();
-        while let Ok(Front::Frame(head, body)) = wire::take_frame(&mut rest, u32::MAX) {
-            frames.push((head, body.to_vec()));
+        while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
+            frames.push((header, body.to_vec()));
         }
         assert!(rest.is_empty(), "the server sent half a frame");
         frames

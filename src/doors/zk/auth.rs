@@ -1,56 +1,58 @@
 //! Converts the credentials in auth packets to ids.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use quorate_realms::tree::acl::{OwnIds, Scheme};
+use quorate_realms::tree::acl::{AuthIdSet, Scheme};
 
 /// The result of an auth packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Login {
-    Taken,
+pub enum AuthResult {
+    Accepted,
     /// The client is now the superuser.
-    Super,
+    Superuser,
     /// The superuser's name with a wrong password. It is accepted like any digest, but grants no special permissions.
-    WrongSuper,
-    /// The connection ends.
-    Refused,
+    WrongSuperPassword,
+    /// Authentication failed, and the connection must be closed.
+    Rejected,
 }
 
 /// Checks an auth packet's scheme and credentials, and adds the resulting ids to `ids`.
-pub fn take(
+pub fn authenticate(
     scheme: &[u8],
-    shown: &[u8],
+    credentials: &[u8],
     address: &[u8],
     super_digest: Option<&str>,
-    ids: &mut OwnIds,
-) -> Login {
-    let (done, login) = match scheme {
+    ids: &mut AuthIdSet,
+) -> AuthResult {
+    let (is_added, result) = match scheme {
         b"digest" => {
-            let (digest, known) = (digest(shown), super_digest.unwrap_or_default().as_bytes());
-            let user = |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
-            let login = match same(known, &digest) {
-                true => Login::Super,
-                false if known.get(..user(known)) == digest.get(..user(&digest)) => Login::WrongSuper,
-                false => Login::Taken,
+            let (digest, expected) = (digest(credentials), super_digest.unwrap_or_default().as_bytes());
+            let user_len =
+                |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
+            let result = match constant_time_eq(expected, &digest) {
+                true => AuthResult::Superuser,
+                false if expected.get(..user_len(expected)) == digest.get(..user_len(&digest)) => {
+                    AuthResult::WrongSuperPassword
+                }
+                false => AuthResult::Accepted,
             };
-            let done =
-                (login != Login::Super || ids.add(Scheme::Super, b"")) && ids.add(Scheme::Digest, &digest);
-            (done, login)
+            let is_added = (result != AuthResult::Superuser || ids.add(Scheme::Super, b""))
+                && ids.add(Scheme::Digest, &digest);
+            (is_added, result)
         }
-        b"ip" => (ids.add(Scheme::Ip, address), Login::Taken),
-        _ => (false, Login::Refused),
+        b"ip" => (ids.add(Scheme::Ip, address), AuthResult::Accepted),
+        _ => (false, AuthResult::Rejected),
     };
-    if done { login } else { Login::Refused }
+    if is_added { result } else { AuthResult::Rejected }
 }
 
 /// Converts `user:password` to `user:base64(SHA-1(user:password))`.
-pub fn digest(shown: &[u8]) -> Vec<u8> {
-    let user = shown.split(|&b| b == b':').next().unwrap_or_default();
-    [user, b":", BASE64_STANDARD.encode(sha1(shown)).as_bytes()].concat()
+pub fn digest(credentials: &[u8]) -> Vec<u8> {
+    let user = credentials.split(|&b| b == b':').next().unwrap_or_default();
+    [user, b":", BASE64_STANDARD.encode(sha1(credentials)).as_bytes()].concat()
 }
 
-/// Compares in constant time.
-pub fn same(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
+pub fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
+    a.len() == b.len() && a.iter().zip(b).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
 }
 
 fn sha1(bytes: &[u8]) -> [u8; 20] {
@@ -70,14 +72,17 @@ mod tests {
 
     #[test]
     fn only_the_right_password_authenticates_the_super_user() {
-        let known = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
-        let mut ids = OwnIds::default();
-        assert_eq!(take(b"digest", b"super:no", b"", known, &mut ids), Login::WrongSuper);
-        assert_eq!(take(b"digest", b"superb:no", b"", known, &mut ids), Login::Taken);
-        assert_eq!(take(b"digest", b":no", b"", None, &mut ids), Login::Taken);
+        let expected = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
+        let mut ids = AuthIdSet::default();
+        assert_eq!(
+            authenticate(b"digest", b"super:no", b"", expected, &mut ids),
+            AuthResult::WrongSuperPassword
+        );
+        assert_eq!(authenticate(b"digest", b"superb:no", b"", expected, &mut ids), AuthResult::Accepted);
+        assert_eq!(authenticate(b"digest", b":no", b"", None, &mut ids), AuthResult::Accepted);
         assert!(ids.ids().iter().all(|(scheme, _)| scheme != Scheme::Super));
-        assert_eq!(take(b"digest", b"super:test", b"", known, &mut ids), Login::Super);
+        assert_eq!(authenticate(b"digest", b"super:test", b"", expected, &mut ids), AuthResult::Superuser);
         assert!(ids.ids().iter().any(|(scheme, _)| scheme == Scheme::Super));
-        assert_eq!(take(b"sasl", b"", b"", known, &mut ids), Login::Refused);
+        assert_eq!(authenticate(b"sasl", b"", b"", expected, &mut ids), AuthResult::Rejected);
     }
 }

@@ -11,35 +11,39 @@
 use std::collections::BTreeMap;
 
 const SECTION: &str = "Server";
-const USER: &str = "user_";
+const USER_PREFIX: &str = "user_";
 
 #[derive(Debug, PartialEq, Eq)]
 enum Token {
     Word(String),
     Quoted(String),
-    Sign(char),
+    Punct(char),
 }
 
-/// Names and passwords in the section `Server`.
-pub fn users(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let tokens = tokens(text)?;
-    let begins = |pair: &[Token]| pair == [Token::Word(SECTION.into()), Token::Sign('{')];
-    let start = tokens.windows(2).position(begins);
+/// Returns the user names and passwords in the `Server` section.
+pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let tokens = tokenize(text)?;
+    let is_section_start = |pair: &[Token]| pair == [Token::Word(SECTION.into()), Token::Punct('{')];
+    let start = tokens.windows(2).position(is_section_start);
     let start = start.ok_or_else(|| format!("the file has no section {SECTION} {{ ... }};"))?;
-    let section = tokens[start + 2..].split(|token| *token == Token::Sign('}')).next().unwrap_or_default();
-    let mut all = BTreeMap::new();
+    let section = tokens[start + 2..].split(|token| *token == Token::Punct('}')).next().unwrap_or_default();
+    let mut passwords = BTreeMap::new();
     for option in section.windows(3) {
-        if let [Token::Word(key), Token::Sign('='), Token::Word(value) | Token::Quoted(value)] = option
-            && let Some(user) = key.strip_prefix(USER)
+        if let [Token::Word(key), Token::Punct('='), Token::Word(value) | Token::Quoted(value)] = option
+            && let Some(user) = key.strip_prefix(USER_PREFIX)
         {
-            all.insert(user.to_owned(), value.clone());
+            passwords.insert(user.to_owned(), value.clone());
         }
     }
-    if all.is_empty() { Err(format!("section {SECTION} has no {USER}NAME=\"PASSWORD\"")) } else { Ok(all) }
+    if passwords.is_empty() {
+        Err(format!("section {SECTION} has no {USER_PREFIX}NAME=\"PASSWORD\""))
+    } else {
+        Ok(passwords)
+    }
 }
 
-fn tokens(text: &str) -> Result<Vec<Token>, String> {
-    let (mut all, mut rest) = (Vec::new(), text.trim_start());
+fn tokenize(text: &str) -> Result<Vec<Token>, String> {
+    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
         let after = &rest[first.len_utf8()..];
         rest = if rest.starts_with("//") {
@@ -50,24 +54,24 @@ fn tokens(text: &str) -> Result<Vec<Token>, String> {
             let (mut value, mut chars) = (String::new(), after.char_indices());
             let end = loop {
                 match chars.next().ok_or("a quoted string has no end")? {
-                    (at, '"') => break at,
+                    (index, '"') => break index,
                     (_, '\\') => value.extend(chars.next().map(|(_, escaped)| escaped)),
-                    (_, plain) => value.push(plain),
+                    (_, ch) => value.push(ch),
                 }
             };
-            all.push(Token::Quoted(value));
+            tokens.push(Token::Quoted(value));
             &after[end + 1..]
         } else if "{}=;".contains(first) {
-            all.push(Token::Sign(first));
+            tokens.push(Token::Punct(first));
             after
         } else {
             let end = rest.find(|c: char| c.is_whitespace() || "{}=;\"".contains(c)).unwrap_or(rest.len());
-            all.push(Token::Word(rest[..end].to_owned()));
+            tokens.push(Token::Word(rest[..end].to_owned()));
             &rest[end..]
         }
         .trim_start();
     }
-    Ok(all)
+    Ok(tokens)
 }
 
 #[cfg(test)]
@@ -80,14 +84,14 @@ mod tests {
             org.apache.zookeeper.server.auth.DigestLoginModule required\n  user_super=\"a\\\"b;}\"\n user_bob=plain debug=true;\n};\n\
             Client { x.Digest required username=\"eve\"; };";
         let expected = [("bob".to_owned(), "plain".to_owned()), ("super".to_owned(), "a\"b;}".to_owned())];
-        assert_eq!(users(text), Ok(expected.into()));
+        assert_eq!(parse_users(text), Ok(expected.into()));
         for (bad, word) in [
             ("", "no section"),
             ("Server { x required; };", "user_NAME"),
             ("Server { user_a=\"", "no end"),
             ("/* Server {", "comment"),
         ] {
-            assert!(users(bad).unwrap_err().contains(word), "{bad}");
+            assert!(parse_users(bad).unwrap_err().contains(word), "{bad}");
         }
     }
 }

@@ -1,38 +1,38 @@
 //! The ZooKeeper door, which serves unmodified ZooKeeper clients from the tree realm.
 //!
-//! Start with [`Zk`], the door of one edge lane, and [`Session`], the state of one connection. A ZooKeeper session outlives its
+//! Start with [`Zk`], the door of one edge, and [`Session`], the state of one connection. A ZooKeeper session outlives its
 //! connections: it is stored in the realm, and each connection only attaches to it.
 //!
-//! - `wire` encodes frames. `handshake` and `locals` open sessions.
-//! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `refusals` writes the audit log.
+//! - `wire` encodes frames. `handshake` and `local_sessions` open sessions.
+//! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `audit` writes the audit log.
 //! - `precheck` keeps writes without permission out of the log.
-//! - `sort` classifies requests, and `session` keeps them in order. `long` and `reconfig` handle those that take several steps.
-//! - `watches` stores the watches, and `tables` handles the requests that add and remove them.
-//! - `words` and `pages` serve the four-letter words and admin pages from `board`, `conn_stats` and `lists`.
+//! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig` handle those that take several steps.
+//! - `watches` stores the watches, and `watch_ops` handles the requests that add and remove them.
+//! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and `listings`.
 
+mod audit;
 pub mod auth;
-mod board;
+mod classify;
 mod conn_stats;
 mod handshake;
-mod item;
 mod jaas;
 mod keeper;
-pub mod lists;
-mod locals;
+pub mod listings;
+mod local_sessions;
 mod login;
-mod long;
+mod long_reads;
 pub mod pages;
 mod passwords;
 mod precheck;
+mod queue;
 mod reconfig;
-mod refusals;
 pub mod sasl;
 mod scans;
 mod server;
 mod session;
-mod sort;
-mod tables;
+mod stats;
 mod timeouts;
+mod watch_ops;
 mod watches;
 pub mod wire;
 mod words;
@@ -42,13 +42,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub use board::{Board, Lane, Mode};
-pub use locals::Locals;
+pub use local_sessions::LocalSessionMode;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_door::{
-    Answer, Client, Crowd, Cx, Door, ListenerSpec, Numbered, Outcome, Revoked, Taken, Tls, Usage, Write,
+    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage, WriteHeader,
 };
 use quorate_observe::Audit;
 pub use quorate_realms::tree::acl::IDS_MAX;
@@ -60,21 +60,22 @@ use quorate_state::RealmId;
 use quorate_state::timers::ById;
 pub use server::{Args, Server};
 pub use session::Session;
-use watches::{Kind, Watches};
-pub use wire::{FRAME_LIMIT, FRAME_MAX};
+pub use stats::{EdgeStats, Mode, ServerStats};
+use watches::{WatchKind, Watches};
+pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
 
 /// The listeners of this door.
-pub const PLAIN: Listener = Listener { door: Session::DOOR, nth: 0 };
-pub const IN_TLS: Listener = Listener { door: Session::DOOR, nth: 1 };
+pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
+pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
 
-impl Numbered for Session {
-    const DOOR: u32 = 1;
+impl HasDoorId for Session {
+    const DOOR_ID: u32 = 1;
 }
 
 /// The maximum number of watched paths of closed connections that one turn removes.
-const LEAVING: usize = 500;
+const CLEANUPS_PER_TURN: usize = 500;
 
-/// The door's configuration, shared by all lanes of a node.
+/// The door's configuration, shared by all edges of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The minimum and maximum session timeout.
@@ -83,25 +84,25 @@ pub struct Config {
     pub frame_max: u32,
     /// The maximum number of connections from one address. 0 means no limit.
     pub per_address_max: u32,
-    /// Four-letter words that are answered; the others are known but refused.
-    pub words: Vec<String>,
+    /// The enabled four-letter words. Others are recognized but rejected.
+    pub allowed_words: Vec<String>,
     /// The superuser's digest id, as `user:hash`.
     pub super_digest: Option<String>,
     /// The JAAS file with the SASL users.
-    pub users: Option<PathBuf>,
+    pub jaas_file: Option<PathBuf>,
     /// The SASL user who is a superuser.
     pub sasl_super: Option<String>,
     /// Clients must authenticate with one of these schemes before they are served. If empty, authentication is optional.
-    pub demanded: Vec<Scheme>,
-    /// Clients may change the members.
+    pub required_schemes: Vec<Scheme>,
+    /// Whether clients may change the cluster's membership with `reconfig`.
     pub reconfig: bool,
-    /// ClickHouse is told that this server has Keeper's operations.
+    /// Whether to advertise Keeper's operations to ClickHouse.
     pub keeper: bool,
-    pub locals: Locals,
-    /// Shown by `conf`, in order.
-    pub shown: Vec<(String, String)>,
+    pub local_sessions: LocalSessionMode,
+    /// The key-value pairs that the four-letter word `conf` prints, in order.
+    pub conf_entries: Vec<(String, String)>,
     /// The client address that this node publishes in `/zookeeper/config`.
-    pub announced: Option<String>,
+    pub advertised_address: Option<String>,
     /// The realm settings that this node writes to the log at startup. The last write applies to all replicas.
     pub settings: Option<Settings>,
 }
@@ -110,54 +111,54 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             timeout_ms: (4_000, 40_000),
-            frame_max: wire::FRAME_MAX,
+            frame_max: wire::DEFAULT_FRAME_MAX,
             per_address_max: 60,
-            words: vec!["srvr".into()],
+            allowed_words: vec!["srvr".into()],
             super_digest: None,
-            users: None,
+            jaas_file: None,
             sasl_super: None,
-            demanded: Vec::new(),
+            required_schemes: Vec::new(),
             reconfig: false,
             keeper: true,
-            locals: Locals::Off,
-            shown: Vec::new(),
-            announced: None,
+            local_sessions: LocalSessionMode::Off,
+            conf_entries: Vec::new(),
+            advertised_address: None,
             settings: None,
         }
     }
 }
 
-/// The state that the ZooKeeper sessions of one edge lane share.
+/// The state that the ZooKeeper sessions of one edge share.
 pub struct Zk {
     origin: Origin,
     config: Arc<Config>,
-    board: Arc<Board>,
+    stats: Arc<ServerStats>,
     /// `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
-    /// Each session's current connection on this lane, and whether its password is derived from the secret.
+    /// Each session's current connection on this edge, and whether its password is derived from the secret.
     conns: ById<(ConnId, bool)>,
     passwords: passwords::Passwords,
     /// Each connection's session id, or 0 until its handshake is complete.
-    spoken: BTreeMap<ConnId, u64>,
-    /// When this lane found that the node has no leader.
+    session_ids: BTreeMap<ConnId, u64>,
+    /// When this edge noticed that the node has no leader.
     leaderless_since: Option<Nanos>,
-    /// The highest zxid that this lane has seen applied.
+    /// The highest zxid that this edge has seen applied.
     zxid: u64,
-    /// The encoded event that is being delivered. `told` lists the connections that have not received it yet.
+    /// The encoded event that is being delivered. `recipients` lists the connections that have not received it yet.
     event: Vec<u8>,
-    told: Vec<ConnId>,
-    telling: bool,
+    recipients: Vec<ConnId>,
+    is_notifying: bool,
     /// Connections with pending long reads. These run one at a time, because a response can take megabytes.
-    long: VecDeque<ConnId>,
-    scans: scans::Scans,
+    long_reads: VecDeque<ConnId>,
+    scans: scans::ScanScheduler,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
-    changing: Vec<(ConnId, Nanos)>,
-    /// Where an interrupted `on_changes` resumes. `above` means that only the watchers of that change's parent remain.
-    at: usize,
-    above: bool,
+    pending_reconfigs: Vec<(ConnId, Nanos)>,
+    /// Where an interrupted `on_changes` resumes. `for_parent` means that only the watchers of that change's parent remain.
+    changes_offset: usize,
+    for_parent: bool,
     /// `announce` has already run since the node started.
-    announced: bool,
+    has_announced: bool,
     /// When the door last received bytes.
     now: Nanos,
     audit: Audit,
@@ -166,28 +167,28 @@ pub struct Zk {
 }
 
 impl Zk {
-    /// `origin` identifies the lane, which the realm records as the owner of its sessions.
-    pub fn new(origin: Origin, config: Arc<Config>, board: Arc<Board>) -> Zk {
+    /// Creates the door. `origin` identifies the edge, which the realm records as the owner of its sessions.
+    pub fn new(origin: Origin, config: Arc<Config>, stats: Arc<ServerStats>) -> Zk {
         Zk {
             origin,
             config,
-            board,
+            stats,
             users: None,
             watches: Watches::default(),
             conns: ById::default(),
             passwords: passwords::Passwords::default(),
-            spoken: BTreeMap::new(),
+            session_ids: BTreeMap::new(),
             leaderless_since: None,
             zxid: 0,
             event: Vec::new(),
-            told: Vec::new(),
-            telling: false,
-            long: VecDeque::new(),
-            scans: scans::Scans::default(),
-            changing: Vec::new(),
-            at: 0,
-            above: false,
-            announced: false,
+            recipients: Vec::new(),
+            is_notifying: false,
+            long_reads: VecDeque::new(),
+            scans: scans::ScanScheduler::default(),
+            pending_reconfigs: Vec::new(),
+            changes_offset: 0,
+            for_parent: false,
+            has_announced: false,
             now: Nanos(0),
             audit: Audit::default(),
             has_denied_write: false,
@@ -195,105 +196,116 @@ impl Zk {
     }
 
     /// Sets the users who may log in with SASL.
-    pub fn admit(&mut self, users: Option<Arc<sasl::Users>>) {
+    pub fn set_sasl_users(&mut self, users: Option<Arc<sasl::Users>>) {
         self.users = users;
     }
 
     /// Sets the random bytes that become the secret for session passwords, if the cluster has none yet.
     pub fn propose_secret(&mut self, random: [u8; 32]) {
-        self.passwords.proposal = random;
+        self.passwords.proposed_secret = random;
     }
 
-    /// The number of watches on this lane.
+    /// The number of watches on this edge.
     pub fn watch_count(&self) -> usize {
         self.watches.len()
     }
 
-    pub fn lane(&self) -> &Lane {
-        self.board.lane(self.origin.lane())
+    pub fn edge_stats(&self) -> &EdgeStats {
+        self.stats.edge(self.origin.edge_id())
     }
 
-    /// The time on the stages' clock.
+    /// The monotonic time in milliseconds.
     fn now_ms(&self) -> u64 {
         self.now.0 / 1_000_000
     }
 
     fn session_of(&self, conn: ConnId) -> u64 {
-        self.spoken.get(&conn).copied().unwrap_or(0)
+        self.session_ids.get(&conn).copied().unwrap_or(0)
     }
 
     /// Publishes the watch counts. Call this after the watch tables change.
-    fn count_watches(&self) {
-        let lane = self.lane();
-        lane.watches.set(self.watches.len() as u64);
-        let (count, connections, paths) = self.watches.breadth();
-        lane.data_watches.set(count as u64);
-        lane.watching.set(connections as u64);
-        lane.watched_paths.set(paths as u64);
+    fn update_watch_stats(&self) {
+        let edge_stats = self.edge_stats();
+        edge_stats.watches.set(self.watches.len() as u64);
+        let (count, connections, paths) = self.watches.summary();
+        edge_stats.data_watches.set(count as u64);
+        edge_stats.watching_conns.set(connections as u64);
+        edge_stats.watched_paths.set(paths as u64);
     }
 
     /// Records and returns the zxid at the start of a reply or change from the realm.
-    fn saw(&mut self, reply: &[u8]) -> u64 {
-        self.shows(reply.first_chunk::<8>().map_or(0, |head| u64::from_be_bytes(*head)))
+    fn observe_reply(&mut self, reply: &[u8]) -> u64 {
+        self.observe_zxid(reply.first_chunk::<8>().map_or(0, |header| u64::from_be_bytes(*header)))
     }
 
-    fn shows(&mut self, zxid: u64) -> u64 {
+    fn observe_zxid(&mut self, zxid: u64) -> u64 {
         self.zxid = self.zxid.max(zxid);
         zxid
     }
 
-    /// Sends an event to the watchers of the changed znode or, with `above`, of its parent, if they may read it. Returns false if
+    /// Sends an event to the watchers of the changed znode or, with `for_parent`, of its parent, if they may read it. Returns false if
     /// the turn's budget ran out.
-    fn tell(&mut self, crowd: &mut impl Crowd<Session>, zxid: u64, change: &Change<'_>, above: bool) -> bool {
-        let (what, path, list) = match (*change, above) {
-            (Change::Created { path, list, .. }, false) => (event::CREATED, path, list),
-            (Change::Deleted { path, list, .. }, false) => (event::DELETED, path, list),
-            (Change::Data { path, list }, false) => (event::DATA_CHANGED, path, list),
-            (Change::Created { path, parent_list, .. } | Change::Deleted { path, parent_list, .. }, true) => {
+    fn notify_watchers(
+        &mut self,
+        sessions: &mut impl SessionAccess<Session>,
+        zxid: u64,
+        change: &Change<'_>,
+        for_parent: bool,
+    ) -> bool {
+        let (event_type, path, acl) = match (*change, for_parent) {
+            (Change::Created { path, acl, .. }, false) => (event::CREATED, path, acl),
+            (Change::Deleted { path, acl, .. }, false) => (event::DELETED, path, acl),
+            (Change::DataChanged { path, acl }, false) => (event::DATA_CHANGED, path, acl),
+            (Change::Created { path, parent_acl, .. } | Change::Deleted { path, parent_acl, .. }, true) => {
                 let parent = paths::split(path).0;
-                (event::CHILDREN_CHANGED, if parent.is_empty() { b"/" } else { parent }, parent_list)
+                (event::CHILDREN_CHANGED, if parent.is_empty() { b"/" } else { parent }, parent_acl)
             }
             _ => return true,
         };
-        if !std::mem::replace(&mut self.telling, true) {
-            let kind = if above { Kind::Child } else { Kind::Data };
-            self.watches.fire(kind, path, &mut self.told);
-            if what == event::DELETED {
+        if !std::mem::replace(&mut self.is_notifying, true) {
+            let kind = if for_parent { WatchKind::Child } else { WatchKind::Data };
+            self.watches.fire(kind, path, &mut self.recipients);
+            if event_type == event::DELETED {
                 // A deletion fires data and child watches, but each connection gets one event.
-                self.watches.fire(Kind::Child, path, &mut self.told);
-                self.told.sort_unstable();
-                self.told.dedup();
+                self.watches.fire(WatchKind::Child, path, &mut self.recipients);
+                self.recipients.sort_unstable();
+                self.recipients.dedup();
             }
-            if planted::is(Bug::ForgetOneWatch) && self.told.len() > 1 {
-                self.told.pop();
+            if planted::is(Bug::ForgetOneWatch) && self.recipients.len() > 1 {
+                self.recipients.pop();
             }
-            if !self.told.is_empty() {
-                self.lane().events.add(self.told.len() as u64);
-                self.count_watches();
+            if !self.recipients.is_empty() {
+                self.edge_stats().events.add(self.recipients.len() as u64);
+                self.update_watch_stats();
                 self.event.clear();
-                wire::write_event(&mut self.event, zxid as i64, what, path);
+                wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
         // Checking an ACL costs more per byte than copying.
-        let work = if list == acl::OPEN { 0 } else { 8 * list.len() };
-        while let Some(&conn) = self.told.last() {
-            if !crowd.has_time(work) {
+        let work = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
+        while let Some(&conn) = self.recipients.last() {
+            if !sessions.has_budget(work) {
                 return false;
             }
-            self.told.pop();
-            crowd.visit(conn, |session, cx| {
-                if planted::is(Bug::TellTheBarred) || acl::allows(list, perm::READ, session.ids()) {
+            self.recipients.pop();
+            sessions.with_session(conn, |session, cx| {
+                if planted::is(Bug::TellTheBarred) || acl::allows(acl, perm::READ, session.ids()) {
                     session.out(cx).extend_from_slice(&self.event);
                 }
             });
         }
-        self.telling = false;
+        self.is_notifying = false;
         true
     }
 
-    fn hang_up_on(&mut self, id: u64, why: &'static str, crowd: &mut impl Crowd<Session>) {
+    fn disconnect_session(
+        &mut self,
+        id: u64,
+        reason: &'static str,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         if let Some(&(conn, _)) = self.conns.get(&id) {
-            crowd.visit(conn, |session, cx| session.lose(cx, why));
+            sessions.with_session(conn, |session, cx| session.on_session_lost(cx, reason));
         }
     }
 }
@@ -302,29 +314,41 @@ impl Door for Zk {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec { name: "zk", tls: Tls::Off, http2: false, dev_port: Some(2181), datagrams: false },
-        ListenerSpec { name: "zk-tls", tls: Tls::Secrecy, http2: false, dev_port: None, datagrams: false },
+        ListenerSpec { name: "zk", tls: TlsMode::Off, http2: false, dev_port: Some(2181), datagrams: false },
+        ListenerSpec {
+            name: "zk-tls",
+            tls: TlsMode::EncryptOnly,
+            http2: false,
+            dev_port: None,
+            datagrams: false,
+        },
     ];
 
     /// The subject of a client certificate becomes an `x509` id without a login.
-    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, by: Option<&Identity>) -> Session {
+    fn open(
+        &mut self,
+        cx: &mut Cx<'_>,
+        _: Listener,
+        remote_addr: SocketAddr,
+        identity: Option<&Identity>,
+    ) -> Session {
         let max = self.config.per_address_max;
-        if self.board.addresses.come(from.ip()) > max && max > 0 {
-            self.lane().rejected.add(1);
-            cx.hang_up("too many connections from this address");
+        if self.stats.addresses.increment(remote_addr.ip()) > max && max > 0 {
+            self.edge_stats().rejected.add(1);
+            cx.close("too many connections from this address");
         }
-        self.lane().connections.add(1);
-        self.spoken.insert(cx.conn, 0);
-        let mut session = Session::new(cx, from);
-        session.reconfigures = self.config.reconfig;
-        if let Some(by) = by {
-            session.prove(by.subject.as_bytes());
+        self.edge_stats().connections.add(1);
+        self.session_ids.insert(cx.conn, 0);
+        let mut session = Session::new(cx, remote_addr);
+        session.is_reconfig_enabled = self.config.reconfig;
+        if let Some(identity) = identity {
+            session.add_x509_id(identity.subject.as_bytes());
         }
-        self.lane().enter(cx.conn, session.stats().clone());
+        self.edge_stats().add_conn(cx.conn, session.stats().clone());
         session
     }
 
-    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
+    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         self.now = cx.now;
         session.on_bytes(self, cx, bytes)
     }
@@ -333,108 +357,127 @@ impl Door for Zk {
         session.on_outcome(self, cx, token, outcome);
     }
 
-    fn on_own_outcome(&mut self, token: u64, outcome: Outcome<'_>, crowd: &mut impl Crowd<Session>) {
-        if token == scans::SCAN {
-            self.end_scan(outcome, crowd);
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        if token == scans::SCAN_TOKEN {
+            self.end_scan(outcome, sessions);
         }
     }
 
-    fn on_answer(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, answer: Answer<'_>) {
-        session.on_answer(self, cx, token, answer);
+    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
+        session.on_read_result(self, cx, token, result);
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_alarm(self, cx);
     }
 
-    fn on_serving(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
+    fn on_serving_changed(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.awaits_leader(self, cx);
     }
 
-    fn usage(&self, session: &mut Session, conn: ConnId) -> Usage {
+    fn memory_usage(&self, session: &mut Session, conn: ConnId) -> Usage {
         Usage {
             requests: session.queue_bytes(),
-            responses: session.long_bytes(),
-            watches: self.watches.bytes_of(conn),
-            parked: 0,
+            responses: session.long_read_bytes(),
+            watches: self.watches.conn_bytes(conn),
+            blocking_queries: 0,
         }
     }
 
-    fn holds(&self, session: &mut Session, pictures: &Revoked) -> bool {
-        session.holds(pictures)
+    fn holds_revoked_view(&self, session: &mut Session, revoked: &RevokedViews) -> bool {
+        session.holds_revoked_view(revoked)
     }
 
-    fn on_ended(&mut self, session: &mut Session, conn: ConnId) {
-        session.leave_local(self);
-        self.watches.forget(conn);
-        self.changing.retain(|(waits, _)| *waits != conn);
-        self.spoken.remove(&conn);
-        self.passwords.waiting.remove(&conn);
+    fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
+        session.detach_local(self);
+        self.watches.on_closed(conn);
+        self.pending_reconfigs.retain(|(waiter, _)| *waiter != conn);
+        self.session_ids.remove(&conn);
+        self.passwords.pending_handshakes.remove(&conn);
         if self.conns.get(&session.id()).is_some_and(|(current, _)| *current == conn) {
             self.conns.remove(&session.id());
         }
-        self.board.addresses.go(session.stats().from.ip());
-        self.lane().leave(conn);
-        self.lane().connections.sub(1);
-        self.lane().outstanding.sub(session.unanswered());
-        self.count_watches();
+        self.stats.addresses.decrement(session.stats().remote_addr.ip());
+        self.edge_stats().remove_conn(conn);
+        self.edge_stats().connections.sub(1);
+        self.edge_stats().outstanding.sub(session.outstanding());
+        self.update_watch_stats();
     }
 
-    fn client(&self, session: &Session, conn: ConnId) -> Client {
-        Client { watches: self.watches.paths_of(conn), session: session.id() }
+    fn client_info(&self, session: &Session, conn: ConnId) -> ClientInfo {
+        ClientInfo { watches: self.watches.path_count(conn), session: session.id() }
     }
 
     /// Closes all connections, because their watches may have missed events. Clients receive those events when they reconnect and
     /// restore their watches.
-    fn on_jump(&mut self, crowd: &mut impl Crowd<Session>) {
-        for &conn in self.spoken.keys() {
-            crowd.visit(conn, |_, cx| cx.hang_up("the state was replaced by a snapshot"));
+    fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        for &conn in self.session_ids.keys() {
+            sessions.with_session(conn, |_, cx| cx.close("the state was replaced by a snapshot"));
         }
     }
 
-    fn on_changes(&mut self, _: Index, _: RealmId, bytes: &[u8], crowd: &mut impl Crowd<Session>) -> bool {
-        let zxid = self.saw(bytes);
-        let (_, mut changes) = changes::all(bytes);
-        changes.at = changes.at.max(self.at);
+    fn on_changes(
+        &mut self,
+        _: Index,
+        _: RealmId,
+        bytes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
+        let zxid = self.observe_reply(bytes);
+        let (_, mut changes) = changes::parse(bytes);
+        changes.offset = changes.offset.max(self.changes_offset);
         loop {
-            self.at = changes.at;
+            self.changes_offset = changes.offset;
             let Some(change) = changes.next() else { break };
-            if !self.telling && !crowd.has_time(0) {
+            if !self.is_notifying && !sessions.has_budget(0) {
                 return false;
             }
-            if matches!(change, Change::Data { path: config::PATH, .. }) {
-                self.look_again(crowd, |_| true);
+            if matches!(change, Change::DataChanged { path: config::PATH, .. }) {
+                self.poll_reconfigs(sessions, |_| true);
             }
             match change {
-                Change::Ended { session } => self.hang_up_on(session, "the session has ended", crowd),
-                Change::Moved { session, origin } if origin != self.origin.0 => {
-                    self.hang_up_on(session, "the session has moved to another connection", crowd);
+                Change::SessionEnded { session } => {
+                    self.disconnect_session(session, "the session has ended", sessions)
                 }
-                Change::Moved { .. } => {}
-                _ if self.watches.is_empty() && !self.telling => {}
+                Change::SessionMoved { session, origin } if origin != self.origin.0 => {
+                    self.disconnect_session(session, "the session has moved to another connection", sessions);
+                }
+                Change::SessionMoved { .. } => {}
+                _ if self.watches.is_empty() && !self.is_notifying => {}
                 _ => {
-                    if !self.above && !self.tell(crowd, zxid, &change, false) {
+                    if !self.for_parent && !self.notify_watchers(sessions, zxid, &change, false) {
                         return false;
                     }
-                    self.above = true;
-                    if !self.tell(crowd, zxid, &change, true) {
+                    self.for_parent = true;
+                    if !self.notify_watchers(sessions, zxid, &change, true) {
                         return false;
                     }
-                    self.above = false;
+                    self.for_parent = false;
                 }
             }
         }
-        self.at = 0;
+        self.changes_offset = 0;
         true
     }
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
-        if std::mem::replace(&mut self.announced, true) {
+        if std::mem::replace(&mut self.has_announced, true) {
             return; // The pipeline retries accepted writes until they are applied.
         }
-        let write =
-            |kind| Write { realm: RealmId::Tree, kind, feature: 0, principal: 0, session: 0, request: 0 };
-        if let Some(address) = &self.config.announced {
+        let write = |kind| WriteHeader {
+            realm: RealmId::Tree,
+            kind,
+            feature: 0,
+            principal: 0,
+            session: 0,
+            request: 0,
+        };
+        if let Some(address) = &self.config.advertised_address {
             cx.write(&write(kind::ANNOUNCE), 0, |out| out.extend_from_slice(address.as_bytes()));
         }
         if let Some(settings) = self.config.settings {
@@ -444,45 +487,48 @@ impl Door for Zk {
 
     /// Logs the counts of repeated denials, and builds the list of watches if an admin page has requested it.
     fn on_turn(&mut self, now: Nanos) {
-        self.audit.due(now);
-        let lists = &self.board.lists;
-        if let Some(slot) = lists.watches.get(usize::from(self.origin.lane())) {
-            slot.fill(lists.asked(), || {
+        self.audit.flush(now);
+        let lists = &self.stats.listings;
+        if let Some(slot) = lists.watches.get(usize::from(self.origin.edge_id())) {
+            slot.fill(lists.last_request(), || {
                 let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-                let by_seat = self.watches.by_seat();
-                by_seat.map(|(conn, own)| (self.session_of(conn), own.map(text).collect())).collect()
+                let by_conn = self.watches.by_conn();
+                by_conn.map(|(conn, watched)| (self.session_of(conn), watched.map(text).collect())).collect()
             });
         }
     }
 
     fn deadline(&self) -> Nanos {
-        match self.watches.has_left() || !self.long.is_empty() || self.scans.due().is_some() {
+        match self.watches.has_pending_cleanup()
+            || !self.long_reads.is_empty()
+            || self.scans.next_ready().is_some()
+        {
             true => Nanos(0),
-            false => self.changing.iter().map(|(_, until)| *until).min().unwrap_or(Nanos::MAX),
+            false => self.pending_reconfigs.iter().map(|(_, deadline)| *deadline).min().unwrap_or(Nanos::MAX),
         }
     }
 
-    fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Session>) {
-        for _ in 0..LEAVING {
-            if !self.watches.has_left() || !crowd.has_time(0) {
+    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
+        for _ in 0..CLEANUPS_PER_TURN {
+            if !self.watches.has_pending_cleanup() || !sessions.has_budget(0) {
                 break;
             }
-            self.watches.forget_on();
+            self.watches.cleanup_step();
         }
-        self.count_watches();
-        self.look_again(crowd, |until| until <= now);
-        self.begin_next_scan(crowd);
-        if let Some(conn) = self.long.pop_front() {
-            let mut again = false;
-            crowd.visit(conn, |session, cx| again = session.go_on(self, cx));
-            if again {
-                self.long.push_front(conn);
+        self.update_watch_stats();
+        self.poll_reconfigs(sessions, |deadline| deadline <= now);
+        self.begin_next_scan(sessions);
+        if let Some(conn) = self.long_reads.pop_front() {
+            let mut has_more = false;
+            sessions.with_session(conn, |session, cx| has_more = session.step_long_read(self, cx));
+            if has_more {
+                self.long_reads.push_front(conn);
             }
         }
     }
 
-    fn on_gone(&mut self, _: RealmId, id: u64, crowd: &mut impl Crowd<Session>) {
-        self.hang_up_on(id, "the session has expired", crowd);
+    fn on_expired(&mut self, _: RealmId, id: u64, sessions: &mut impl SessionAccess<Session>) {
+        self.disconnect_session(id, "the session has expired", sessions);
     }
 
     fn serves(&self, realm: RealmId) -> bool {
@@ -491,6 +537,6 @@ impl Door for Zk {
 }
 
 /// How long a connection may be silent before it counts as dead: the session's timeout.
-fn silence(timeout_ms: i32) -> Nanos {
+fn idle_timeout(timeout_ms: i32) -> Nanos {
     Nanos::from_millis(timeout_ms.max(1) as u64)
 }

@@ -7,36 +7,40 @@ use quorate_realms::tree::jute::{Reader, Write as _};
 use quorate_realms::tree::ops::code;
 
 use super::Zk;
-use super::auth::{self, Login};
-use super::refusals::tell;
-use super::sasl::{Proven, challenge};
+use super::audit::with_audit_event;
+use super::auth::{self, AuthResult};
+use super::sasl::{SaslSuccess, challenge};
 use super::session::Session;
 
 impl Session {
     /// Whether the client has an id of one of the required schemes, or none is required.
-    pub(super) fn is_let_in(&self, door: &Zk) -> bool {
-        let demanded = &door.config.demanded;
-        demanded.is_empty() || self.ids().iter().any(|(scheme, _)| demanded.contains(&scheme))
+    pub(super) fn has_required_auth(&self, door: &Zk) -> bool {
+        let required = &door.config.required_schemes;
+        required.is_empty() || self.ids().iter().any(|(scheme, _)| required.contains(&scheme))
     }
 
     pub(super) fn on_auth(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> bool {
         let mut reader = Reader::new(record);
-        let (Ok(_), Ok(scheme), Ok(shown)) = (reader.i32(), reader.bytes(), reader.bytes()) else {
+        let (Ok(_), Ok(scheme), Ok(credentials)) = (reader.i32(), reader.bytes(), reader.bytes()) else {
             return false;
         };
-        let address = self.stats().from.ip().to_canonical().to_string();
+        let address = self.stats().remote_addr.ip().to_canonical().to_string();
         let super_digest = door.config.super_digest.as_deref();
-        let (scheme, shown) = (scheme.unwrap_or_default(), shown.unwrap_or_default());
-        let login = auth::take(scheme, shown, address.as_bytes(), super_digest, &mut self.ids);
-        match login {
-            Login::Taken => {}
-            Login::Super => tell(self, "auth", b"super", |act| act.log("done", "authenticated as superuser")),
-            Login::WrongSuper => {
-                door.refuse(self, now, "auth", b"super", "wrong password for the superuser");
+        let (scheme, credentials) = (scheme.unwrap_or_default(), credentials.unwrap_or_default());
+        let result = auth::authenticate(scheme, credentials, address.as_bytes(), super_digest, &mut self.ids);
+        match result {
+            AuthResult::Accepted => {}
+            AuthResult::Superuser => with_audit_event(self, "auth", b"super", |event| {
+                event.log("done", "authenticated as superuser")
+            }),
+            AuthResult::WrongSuperPassword => {
+                door.log_denial(self, now, "auth", b"super", "wrong password for the superuser");
             }
-            Login::Refused => door.refuse(self, now, "auth", scheme, "unsupported scheme, or too many ids"),
+            AuthResult::Rejected => {
+                door.log_denial(self, now, "auth", scheme, "unsupported scheme, or too many ids")
+            }
         }
-        login != Login::Refused
+        result != AuthResult::Rejected
     }
 
     /// Runs one step of a SASL login and returns the error code and body. Without SASL users, responds with a null token, as
@@ -44,12 +48,12 @@ impl Session {
     pub(super) fn on_sasl(&mut self, door: &mut Zk, cx: &mut Cx<'_>, record: &[u8]) -> (i32, Vec<u8>) {
         let (now, mut body) = (cx.now, Vec::new());
         let Some(users) = door.users.clone() else {
-            door.refuse(self, now, "sasl", b"", "SASL is not configured; see --zk-sasl");
+            door.log_denial(self, now, "sasl", b"", "SASL is not configured; see --zk-sasl");
             body.put_nullable(None);
             return (code::OK, body);
         };
         let token = Reader::new(record).bytes().ok().flatten().unwrap_or_default();
-        let proven = match self.nonce.take() {
+        let result = match self.nonce.take() {
             None if token.is_empty() => {
                 let nonce = users.nonce();
                 body.put_bytes(challenge(&nonce).as_bytes());
@@ -57,24 +61,26 @@ impl Session {
                 return (code::OK, body);
             }
             None => Err("a response without a challenge"),
-            Some(nonce) => users.judge(&nonce, token),
+            Some(nonce) => users.verify(&nonce, token),
         };
         let is_super = |user: &str| door.config.sasl_super.as_deref() == Some(user);
-        match proven {
-            Ok(Proven { user, reply }) if self.ids.add(Scheme::Sasl, user.as_bytes()) => {
+        match result {
+            Ok(SaslSuccess { user, reply }) if self.ids.add(Scheme::Sasl, user.as_bytes()) => {
                 if is_super(&user) && self.ids.add(Scheme::Super, b"") {
-                    tell(self, "sasl", user.as_bytes(), |act| act.log("done", "authenticated as superuser"));
+                    with_audit_event(self, "sasl", user.as_bytes(), |event| {
+                        event.log("done", "authenticated as superuser")
+                    });
                 }
                 cx.mark_authenticated();
                 body.put_bytes(&reply);
                 (code::OK, body)
             }
             failed => {
-                door.refuse(self, now, "sasl", b"", failed.err().unwrap_or("too many ids"));
-                door.lane().auth_failed.add(1);
+                door.log_denial(self, now, "sasl", b"", failed.err().unwrap_or("too many ids"));
+                door.edge_stats().auth_failed.add(1);
                 body.put_nullable(None);
-                let demanded = door.config.demanded.contains(&Scheme::Sasl);
-                (if demanded { code::AUTH_REQUIRED } else { code::AUTH_FAILED }, body)
+                let required = door.config.required_schemes.contains(&Scheme::Sasl);
+                (if required { code::AUTH_REQUIRED } else { code::AUTH_FAILED }, body)
             }
         }
     }

@@ -1,76 +1,78 @@
 //! The JSON pages that ZooKeeper's AdminServer serves at `/commands/NAME`, with the same keys.
 //!
-//! The data comes from the board. Long lists are requested first (see `lists`), or are available only as four-letter words.
+//! The data comes from `ServerStats`. Long lists must be requested first (see `listings`), or are available only as four-letter
+//! words.
 
 use std::collections::BTreeMap;
 
-use quorate_base::Right;
+use quorate_base::Permission;
 use serde_json::{Map, Value, json};
 
 use super::Config;
-use super::board::{Board, Mode};
-use super::lists::{Dump, Paths};
-use super::words::{VERSION, monitor, rounded};
+use super::listings::{Dump, SessionPaths};
+use super::stats::{Mode, ServerStats};
+use super::words::{VERSION, monitor_values, round_mean};
 
 /// Every command with its aliases and its required permission. Pages with znode paths or session ids need `ReadAll`, because
 /// paths are data and an id is enough to take over a session.
-pub const COMMANDS: [(&str, &[&str], Right); 25] = [
-    ("configuration", &["conf", "config"], Right::See),
-    ("connection_stat_reset", &["crst"], Right::Operate),
-    ("connections", &["cons"], Right::ReadAll),
-    ("dirs", &[], Right::See),
-    ("dump", &[], Right::ReadAll),
-    ("environment", &["env", "envi"], Right::See),
-    ("get_trace_mask", &["gtmk"], Right::See),
-    ("hash", &[], Right::See),
-    ("initial_configuration", &["icfg"], Right::See),
-    ("is_read_only", &["isro"], Right::See),
-    ("last_snapshot", &["lsnp"], Right::See),
-    ("leader", &["lead"], Right::See),
-    ("monitor", &["mntr"], Right::See),
-    ("observer_connection_stat_reset", &["orst"], Right::Operate),
-    ("observers", &["obsr"], Right::See),
-    ("ruok", &[], Right::See),
-    ("server_stats", &["srvr"], Right::See),
-    ("stat_reset", &["srst"], Right::Operate),
-    ("stats", &["stat"], Right::See),
-    ("system_properties", &["sysp"], Right::See),
-    ("voting_view", &[], Right::See),
-    ("watch_summary", &["wchs"], Right::See),
-    ("watches", &["wchc"], Right::ReadAll),
-    ("watches_by_path", &["wchp"], Right::ReadAll),
-    ("zabstate", &[], Right::See),
+pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
+    ("configuration", &["conf", "config"], Permission::View),
+    ("connection_stat_reset", &["crst"], Permission::Operate),
+    ("connections", &["cons"], Permission::ReadAll),
+    ("dirs", &[], Permission::View),
+    ("dump", &[], Permission::ReadAll),
+    ("environment", &["env", "envi"], Permission::View),
+    ("get_trace_mask", &["gtmk"], Permission::View),
+    ("hash", &[], Permission::View),
+    ("initial_configuration", &["icfg"], Permission::View),
+    ("is_read_only", &["isro"], Permission::View),
+    ("last_snapshot", &["lsnp"], Permission::View),
+    ("leader", &["lead"], Permission::View),
+    ("monitor", &["mntr"], Permission::View),
+    ("observer_connection_stat_reset", &["orst"], Permission::Operate),
+    ("observers", &["obsr"], Permission::View),
+    ("ruok", &[], Permission::View),
+    ("server_stats", &["srvr"], Permission::View),
+    ("stat_reset", &["srst"], Permission::Operate),
+    ("stats", &["stat"], Permission::View),
+    ("system_properties", &["sysp"], Permission::View),
+    ("voting_view", &[], Permission::View),
+    ("watch_summary", &["wchs"], Permission::View),
+    ("watches", &["wchc"], Permission::ReadAll),
+    ("watches_by_path", &["wchp"], Permission::ReadAll),
+    ("zabstate", &[], Permission::View),
 ];
 
-/// The list of all pages.
-pub fn list() -> String {
-    let link =
-        |(name, ..): &(&str, &[&str], Right)| format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n");
+/// An HTML page that links to all commands.
+pub fn index_page() -> String {
+    let link = |(name, ..): &(&str, &[&str], Permission)| {
+        format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n")
+    };
     COMMANDS.iter().map(link).collect()
 }
 
 /// Looks up a command by name or alias. Returns its full name and required permission.
-pub fn command_of(name: &str) -> Option<(&'static str, Right)> {
-    let asked = name.to_ascii_lowercase();
-    let known = |(name, short, _): &&(&'static str, &[&str], Right)| {
-        *name == asked || short.contains(&asked.as_str())
+pub fn find_command(name: &str) -> Option<(&'static str, Permission)> {
+    let lowercase = name.to_ascii_lowercase();
+    let is_match = |(name, aliases, _): &&(&'static str, &[&str], Permission)| {
+        *name == lowercase || aliases.contains(&lowercase.as_str())
     };
-    COMMANDS.iter().find(known).map(|(name, _, right)| (*name, *right))
+    COMMANDS.iter().find(is_match).map(|(name, _, permission)| (*name, *permission))
 }
 
-/// Whether the page needs a call of `Lists::ask` first.
-pub fn needs_lists(name: &str) -> bool {
-    matches!(command_of(name), Some(("dump" | "watches" | "watches_by_path", _)))
+/// Whether `Listings::request` must be called before the page is rendered.
+pub fn needs_listings(name: &str) -> bool {
+    matches!(find_command(name), Some(("dump" | "watches" | "watches_by_path", _)))
 }
 
-/// The page of a command by any of its names.
-pub fn page(name: &str, board: &Board, config: &Config, now_ms: u64) -> Value {
-    let Some((command, _)) = command_of(name) else {
+/// Renders the page of a command, given its name or an alias.
+pub fn render(name: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> Value {
+    let Some((command, _)) = find_command(name) else {
         return json!({ "command": name, "error": format!("Unknown command: {name}") });
     };
-    let (body, error) = match body(command, board, config, now_ms) {
+    let (body, error) = match page_body(command, stats, config, now_ms) {
         Ok(body) => (body, Value::Null),
-        Err(why) => (json!({}), why.into()),
+        Err(reason) => (json!({}), reason.into()),
     };
     let Value::Object(mut body) = body else { unreachable!("pages are objects") };
     body.insert("command".into(), command.into());
@@ -78,25 +80,32 @@ pub fn page(name: &str, board: &Board, config: &Config, now_ms: u64) -> Value {
     Value::Object(body)
 }
 
-fn body(command: &str, board: &Board, config: &Config, now_ms: u64) -> Result<Value, &'static str> {
-    let bytes = board.facts.bytes.get();
+fn page_body(
+    command: &str,
+    stats: &ServerStats,
+    config: &Config,
+    now_ms: u64,
+) -> Result<Value, &'static str> {
+    let bytes = stats.tree.bytes.get();
     Ok(match command {
         "configuration" => configuration(config),
         "connection_stat_reset" => {
-            board.reset_conns();
+            stats.reset_conns();
             json!({})
         }
-        "connections" => json!({ "connections": connections(board, true), "secure_connections": [] }),
+        "connections" => json!({ "connections": connections(stats, true), "secure_connections": [] }),
         "dirs" => json!({ "datadir_size": bytes, "logdir_size": bytes }),
-        "dump" => dump(board).ok_or(NOT_LISTED)?,
+        "dump" => dump(stats).ok_or(LISTING_TIMED_OUT)?,
         "watches" => {
-            let watched = board.lists.take_watches().ok_or(NOT_LISTED)?;
+            let watched = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
             json!({ "session_id_to_watched_paths": by_session(watched) })
         }
         "watches_by_path" => {
             let mut paths: BTreeMap<String, Vec<i64>> = BTreeMap::new();
-            for (session, own) in board.lists.take_watches().ok_or(NOT_LISTED)? {
-                own.into_iter().for_each(|path| paths.entry(path).or_default().push(session as i64));
+            for (session, session_paths) in stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)? {
+                session_paths
+                    .into_iter()
+                    .for_each(|path| paths.entry(path).or_default().push(session as i64));
             }
             json!({ "path_to_session_ids": paths })
         }
@@ -108,40 +117,40 @@ fn body(command: &str, board: &Board, config: &Config, now_ms: u64) -> Result<Va
         "get_trace_mask" => json!({ "tracemask": 306 }),
         "hash" => json!({ "digests": [] }),
         "initial_configuration" => {
-            let lines = config.shown.iter().map(|(key, value)| format!("{key}={value}\n"));
+            let lines = config.conf_entries.iter().map(|(key, value)| format!("{key}={value}\n"));
             json!({ "initial_configuration": lines.collect::<String>() })
         }
         "is_read_only" => json!({ "read_only": false }),
-        "leader" if board.mode() == Mode::Standalone => return Err("server is not initialized"),
+        "leader" if stats.mode() == Mode::Standalone => return Err("server is not initialized"),
         "leader" => json!({
-            "is_leader": board.mode() == Mode::Leader,
-            "leader_id": board.standing.leader.get(),
+            "is_leader": stats.mode() == Mode::Leader,
+            "leader_id": stats.ensemble.leader.get(),
         }),
-        "monitor" => Value::Object(numbers(board, now_ms)),
+        "monitor" => Value::Object(metrics(stats, now_ms)),
         "observers" => json!({ "synced_observers": 0, "observers": [] }),
-        // There are no observers.
+        // No observer statistics are kept, so there is nothing to reset.
         "ruok" | "observer_connection_stat_reset" => json!({}),
-        "server_stats" => stats(board, now_ms),
+        "server_stats" => stats_page(stats, now_ms),
         "stat_reset" => {
-            board.reset();
+            stats.reset();
             json!({})
         }
         "stats" => {
-            let mut stats = stats(board, now_ms);
-            stats["connections"] = connections(board, false);
-            stats["secure_connections"] = json!([]);
-            stats
+            let mut page = stats_page(stats, now_ms);
+            page["connections"] = connections(stats, false);
+            page["secure_connections"] = json!([]);
+            page
         }
         "system_properties" => json!({ "os.name": std::env::consts::OS, "os.arch": std::env::consts::ARCH }),
         "watch_summary" => json!({
-            "num_connections": board.sum(|lane| &lane.watching),
-            "num_paths": board.sum(|lane| &lane.watched_paths),
-            "num_total_watches": board.sum(|lane| &lane.data_watches),
+            "num_connections": stats.sum(|edge| &edge.watching_conns),
+            "num_paths": stats.sum(|edge| &edge.watched_paths),
+            "num_total_watches": stats.sum(|edge| &edge.data_watches),
         }),
         "zabstate" => {
-            let votes = matches!(board.mode(), Mode::Leader | Mode::Follower);
-            let state = if board.mode() == Mode::Standalone { "" } else { "broadcast" };
-            json!({ "voting": votes, "zabstate": state })
+            let is_voter = matches!(stats.mode(), Mode::Leader | Mode::Follower);
+            let state = if stats.mode() == Mode::Standalone { "" } else { "broadcast" };
+            json!({ "voting": is_voter, "zabstate": state })
         }
         "voting_view" => return Err("not supported; read /zookeeper/config or /status"),
         "last_snapshot" => return Err("not supported; /status shows the current snapshot"),
@@ -149,19 +158,24 @@ fn body(command: &str, board: &Board, config: &Config, now_ms: u64) -> Result<Va
     })
 }
 
-const NOT_LISTED: &str = "the server did not collect the list in time; try again";
+const LISTING_TIMED_OUT: &str = "the server did not collect the list in time; try again";
 
 /// Keys the paths by signed decimal session id, as ZooKeeper does.
-fn by_session(paths: Paths) -> Map<String, Value> {
-    paths.into_iter().map(|(session, own)| ((session as i64).to_string(), own.into())).collect()
+fn by_session(paths: SessionPaths) -> Map<String, Value> {
+    paths
+        .into_iter()
+        .map(|(session, session_paths)| ((session as i64).to_string(), session_paths.into()))
+        .collect()
 }
 
 /// The `dump` page. Only the leader knows the sessions' expiry times.
-fn dump(board: &Board) -> Option<Value> {
-    let Dump { ends, ephemerals } = board.lists.take_dump()?;
+fn dump(stats: &ServerStats) -> Option<Value> {
+    let Dump { expiries, ephemerals } = stats.listings.take_dump()?;
     let mut ids: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
-    if matches!(board.mode(), Mode::Leader | Mode::Standalone) {
-        ends.into_iter().for_each(|(session, end)| ids.entry(end).or_default().push(session as i64));
+    if matches!(stats.mode(), Mode::Leader | Mode::Standalone) {
+        expiries
+            .into_iter()
+            .for_each(|(session, expiry)| ids.entry(expiry).or_default().push(session as i64));
     }
     Some(json!({
         "expiry_time_to_session_ids": ids,
@@ -170,11 +184,11 @@ fn dump(board: &Board) -> Option<Value> {
 }
 
 /// The values for the `monitor` page and the metrics.
-pub fn numbers(board: &Board, now_ms: u64) -> Map<String, Value> {
-    let facts = &board.facts;
+pub fn metrics(stats: &ServerStats, now_ms: u64) -> Map<String, Value> {
+    let tree = &stats.tree;
     // ZooKeeper counts the root twice.
-    let facts = [facts.nodes.get() + 1, facts.ephemerals.get(), facts.bytes.get(), facts.sessions.get()];
-    monitor(board, facts, now_ms).into_iter().map(|(key, value)| (key.into(), value)).collect()
+    let tree = [tree.nodes.get() + 1, tree.ephemerals.get(), tree.bytes.get(), tree.sessions.get()];
+    monitor_values(stats, tree, now_ms).into_iter().map(|(key, value)| (key.into(), value)).collect()
 }
 
 fn configuration(config: &Config) -> Value {
@@ -189,49 +203,49 @@ fn configuration(config: &Config) -> Value {
         ("serverId", "server_id"),
         ("clientPortListenBacklog", "client_port_listen_backlog"),
     ];
-    let mut shown = Map::new();
+    let mut settings = Map::new();
     for (key, name) in KEYS {
-        if let Some((_, value)) = config.shown.iter().find(|(shown, _)| shown == key) {
+        if let Some((_, value)) = config.conf_entries.iter().find(|(settings, _)| settings == key) {
             let value = value.parse::<i64>().map_or_else(|_| json!(value), |number| json!(number));
-            shown.insert(name.into(), value);
+            settings.insert(name.into(), value);
         }
     }
-    Value::Object(shown)
+    Value::Object(settings)
 }
 
-fn connections(board: &Board, all: bool) -> Value {
-    let wall_ms = board.wall_ms.get();
-    board.conns().iter().map(|conn| conn.json(all, wall_ms)).collect()
+fn connections(stats: &ServerStats, is_detailed: bool) -> Value {
+    let wall_offset_ms = stats.wall_offset_ms.get();
+    stats.conns().iter().map(|conn| conn.to_json(is_detailed, wall_offset_ms)).collect()
 }
 
-fn stats(board: &Board, now_ms: u64) -> Value {
-    let (mean, most) = board.latency_ms();
+fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
+    let (mean, max) = stats.latency_ms();
     let sizes = json!({ "last_buffer_size": -1, "min_buffer_size": -1, "max_buffer_size": -1 });
     json!({
         "version": VERSION,
         "read_only": false,
         "server_stats": {
-            "packets_sent": board.sum(|lane| &lane.sent),
-            "packets_received": board.sum(|lane| &lane.received),
+            "packets_sent": stats.sum(|edge| &edge.sent),
+            "packets_received": stats.sum(|edge| &edge.received),
             "fsync_threshold_exceed_count": 0,
             "client_response_stats": sizes,
             "provider_null": false,
-            "data_dir_size": board.facts.bytes.get(),
-            "log_dir_size": board.facts.bytes.get(),
-            "last_processed_zxid": board.facts.zxid.get(),
-            "outstanding_requests": board.sum(|lane| &lane.outstanding),
-            "server_state": board.mode().name(),
-            "avg_latency": rounded(mean),
-            "max_latency": most,
+            "data_dir_size": stats.tree.bytes.get(),
+            "log_dir_size": stats.tree.bytes.get(),
+            "last_processed_zxid": stats.tree.zxid.get(),
+            "outstanding_requests": stats.sum(|edge| &edge.outstanding),
+            "server_state": stats.mode().name(),
+            "avg_latency": round_mean(mean),
+            "max_latency": max,
             "min_latency": 0,
-            "num_alive_client_connections": board.sum(|lane| &lane.connections),
-            "uptime": now_ms.saturating_sub(board.started_ms.get()),
-            "auth_failed_count": board.sum(|lane| &lane.auth_failed),
+            "num_alive_client_connections": stats.sum(|edge| &edge.connections),
+            "uptime": now_ms.saturating_sub(stats.started_ms.get()),
+            "auth_failed_count": stats.sum(|edge| &edge.auth_failed),
             "non_mtlsremote_conn_count": 0,
             "non_mtlslocal_conn_count": 0,
         },
         "client_response": sizes,
-        "node_count": board.facts.nodes.get() + 1,
+        "node_count": stats.tree.nodes.get() + 1,
     })
 }
 
@@ -242,9 +256,9 @@ mod tests {
     /// The expected keys are those of ZooKeeper 3.9.5.
     #[test]
     fn pages_have_the_same_keys_as_in_zookeeper() {
-        let board = Board::new(2);
+        let stats = ServerStats::new(2);
         let keys = |name: &str| {
-            let page = page(name, &board, &Config::default(), 5);
+            let page = render(name, &stats, &Config::default(), 5);
             let keys: Vec<&str> = page.as_object().unwrap().keys().map(String::as_str).collect();
             keys.join(" ")
         };
@@ -257,35 +271,46 @@ mod tests {
             keys("STAT"),
             "client_response command connections error node_count read_only secure_connections server_stats version"
         );
-        let asked = board.lists.ask();
-        board
-            .lists
+        let request = stats.listings.request();
+        stats
+            .listings
             .dump
-            .fill(asked, || Dump { ends: vec![(7, 40)], ephemerals: vec![(7, vec!["/e".into()])] });
+            .fill(request, || Dump { expiries: vec![(7, 40)], ephemerals: vec![(7, vec!["/e".into()])] });
         let watched = [vec![(9, vec!["/a".into()])], vec![(u64::MAX, vec!["/a".into(), "/b".into()])]];
-        for (slot, own) in board.lists.watches.iter().zip(&watched) {
-            assert!(!board.lists.are_there(asked));
-            slot.fill(asked, || own.clone());
+        for (slot, session_paths) in stats.listings.watches.iter().zip(&watched) {
+            assert!(!stats.listings.are_ready(request));
+            slot.fill(request, || session_paths.clone());
         }
-        assert!(board.lists.are_there(asked));
-        let dump = page("dump", &board, &Config::default(), 5);
+        assert!(stats.listings.are_ready(request));
+        let dump = render("dump", &stats, &Config::default(), 5);
         assert_eq!(dump["expiry_time_to_session_ids"], json!({ "40": [7] }));
         assert_eq!(dump["session_id_to_ephemeral_paths"], json!({ "7": ["/e"] }));
-        let watches = page("wchc", &board, &Config::default(), 5);
+        let watches = render("wchc", &stats, &Config::default(), 5);
         assert_eq!(watches["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
-        assert_eq!(page("wchc", &board, &Config::default(), 5)["error"], NOT_LISTED, "given out once");
-        let asked = board.lists.ask();
-        board.lists.watches.iter().zip(watched).for_each(|(slot, own)| slot.fill(asked, || own));
-        let paths = page("watches_by_path", &board, &Config::default(), 5);
+        assert_eq!(
+            render("wchc", &stats, &Config::default(), 5)["error"],
+            LISTING_TIMED_OUT,
+            "given out once"
+        );
+        let request = stats.listings.request();
+        stats
+            .listings
+            .watches
+            .iter()
+            .zip(watched)
+            .for_each(|(slot, session_paths)| slot.fill(request, || session_paths));
+        let paths = render("watches_by_path", &stats, &Config::default(), 5);
         assert_eq!(paths["path_to_session_ids"], json!({ "/a": [9, -1], "/b": [-1] }));
-        let unknown = page("nosuch", &board, &Config::default(), 5);
+        let unknown = render("nosuch", &stats, &Config::default(), 5);
         assert_eq!(unknown["error"], "Unknown command: nosuch");
-        assert_eq!(page("lead", &board, &Config::default(), 5)["error"], "server is not initialized");
-        assert_eq!(page("mntr", &board, &Config::default(), 5)["server_state"], "standalone");
-        for (name, short, _) in COMMANDS {
-            let all = short.iter().chain([&name]);
-            all.for_each(|asked| assert_eq!(page(asked, &board, &Config::default(), 0)["command"], name));
-            assert!(list().contains(&format!("/commands/{name}\"")));
+        assert_eq!(render("lead", &stats, &Config::default(), 5)["error"], "server is not initialized");
+        assert_eq!(render("mntr", &stats, &Config::default(), 5)["server_state"], "standalone");
+        for (name, aliases, _) in COMMANDS {
+            let names = aliases.iter().chain([&name]);
+            names.for_each(|request| {
+                assert_eq!(render(request, &stats, &Config::default(), 0)["command"], name)
+            });
+            assert!(index_page().contains(&format!("/commands/{name}\"")));
         }
     }
 }

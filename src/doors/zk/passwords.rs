@@ -1,5 +1,5 @@
-//! Session passwords. ZooKeeper derives them from the session id alone, which every ephemeral znode shows. From `LIMITS_LEVEL` on,
-//! the password of a new session also depends on a replicated secret.
+//! Session passwords. ZooKeeper derives them from the session id alone, which is visible in the Stat of the session's ephemeral
+//! znodes. From `LIMITS_LEVEL` on, the password of a new session also depends on a replicated secret.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ pub type Password = [u8; 16];
 #[derive(Default)]
 pub struct Passwords {
     /// Random bytes that become the secret if the cluster has none yet.
-    pub proposal: [u8; 32],
-    /// The cluster's secret, once this lane has fetched it. It never changes.
+    pub proposed_secret: [u8; 32],
+    /// The cluster's secret, once this edge has fetched it. It never changes.
     secret: Option<hmac::Key>,
     /// The session id and the password of each handshake that waits for the secret.
-    pub waiting: BTreeMap<ConnId, (u64, Password)>,
+    pub pending_handshakes: BTreeMap<ConnId, (u64, Password)>,
 }
 
 impl Passwords {
@@ -30,7 +30,7 @@ impl Passwords {
     }
 
     /// The password of a session, derived with the secret or as in ZooKeeper.
-    pub fn of(&self, session: u64, with_secret: bool) -> Password {
+    pub fn derive(&self, session: u64, with_secret: bool) -> Password {
         if !with_secret {
             return wire::password(session);
         }
@@ -38,11 +38,11 @@ impl Passwords {
         *hmac::sign(secret, &session.to_be_bytes()).as_ref().first_chunk().expect("SHA-256 has 32 bytes")
     }
 
-    /// Returns whether the password was derived with the secret, or `None` if it is wrong either way.
+    /// Returns whether the password was derived with the secret, or `None` if it matches neither scheme.
     pub fn verify(&self, session: u64, password: Password) -> Option<bool> {
-        // A comparison of two integers takes the same time wherever they differ.
+        // Compare as integers, which takes constant time.
         let matches = |with_secret: &bool| {
-            u128::from_ne_bytes(self.of(session, *with_secret)) == u128::from_ne_bytes(password)
+            u128::from_ne_bytes(self.derive(session, *with_secret)) == u128::from_ne_bytes(password)
         };
         [self.has_secret(), false].into_iter().find(matches)
     }

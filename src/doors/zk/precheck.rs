@@ -5,18 +5,18 @@
 //! grant the permission. The door reads no later request meanwhile, so the write is the last item of the queue.
 
 use quorate_base::Nanos;
-use quorate_door::{Cx, Level};
+use quorate_door::{Consistency, Cx};
 use quorate_realms::tree::ops::op;
 use quorate_realms::tree::precheck;
-use quorate_realms::tree::read::{Query, own};
+use quorate_realms::tree::read::{Query, internal_op};
 use quorate_state::RealmId;
 
-use super::item::{Item, Step};
-use super::sort::Class;
+use super::classify::RequestClass;
+use super::queue::{QueuedRequest, RequestState};
 use super::{Session, Zk, wire};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Precheck {
+pub(super) enum PrecheckState {
     /// The next write needs a precheck if ACLs are in use.
     Needed,
     /// A write waits for the earlier requests.
@@ -25,68 +25,73 @@ pub(super) enum Precheck {
     Passed,
 }
 
-impl Precheck {
+impl PrecheckState {
     pub fn blocks_input(self) -> bool {
-        matches!(self, Precheck::Queued | Precheck::Pending)
+        matches!(self, PrecheckState::Queued | PrecheckState::Pending)
     }
 }
 
 impl Session {
     /// Decides whether a new request must wait for a precheck.
     #[inline]
-    pub(super) fn holds_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, code: i32) -> bool {
-        let holds = self.precheck == Precheck::Needed
-            && (door.has_denied_write || cx.standing().pulse.has_acls.read() != 0)
-            && self.class_of(code) == Class::Write
+    pub(super) fn hold_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, code: i32) -> bool {
+        let must_hold = self.precheck == PrecheckState::Needed
+            && (door.has_denied_write || cx.cluster_view().live.has_acls.read() != 0)
+            && self.class_of(code) == RequestClass::Write
             && code != op::CLOSE_SESSION;
-        if holds {
-            self.precheck = Precheck::Queued;
+        if must_hold {
+            self.precheck = PrecheckState::Queued;
         }
-        holds
+        must_hold
     }
 
     /// Issues the queued precheck if all earlier requests are answered.
     pub(super) fn begin_precheck(&mut self, cx: &mut Cx<'_>) {
-        if self.precheck == Precheck::Queued
+        if self.precheck == PrecheckState::Queued
             && self.queue.len() == 1
-            && let Item { code, step: Step::Held(record), .. } = &self.queue[0]
+            && let QueuedRequest { opcode, state: RequestState::Deferred(record), .. } = &self.queue[0]
         {
-            let record = &precheck::record(cx.standing().level, *code, record);
-            let query = Query { session: self.in_log(), ids: self.ids.bytes(), code: own::PRECHECK, record };
-            cx.read(RealmId::Tree, Level::Linearizable, 0, |out| query.write(out));
-            self.precheck = Precheck::Pending;
+            let record = &precheck::encode_record(cx.cluster_view().level, *opcode, record);
+            let query = Query {
+                session: self.replicated_id(),
+                ids: self.ids.bytes(),
+                opcode: internal_op::PRECHECK,
+                record,
+            };
+            cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
+            self.precheck = PrecheckState::Pending;
         }
     }
 
-    pub(super) fn on_precheck(&mut self, door: &mut Zk, cx: &mut Cx<'_>, answer: &[u8]) {
-        let Some(reply) = precheck::reply(answer) else {
-            self.precheck = Precheck::Passed;
-            return self.pump(door, cx);
+    pub(super) fn on_precheck(&mut self, door: &mut Zk, cx: &mut Cx<'_>, response: &[u8]) {
+        let Some(reply) = precheck::decode_reply(response) else {
+            self.precheck = PrecheckState::Passed;
+            return self.process_queue(door, cx);
         };
-        self.precheck = Precheck::Needed;
-        self.shown = door.saw(reply);
+        self.precheck = PrecheckState::Needed;
+        self.last_reply_zxid = door.observe_reply(reply);
         let item = self.queue.pop_front().expect("the write is in the queue");
-        self.held_bytes -= item.bytes;
-        self.count_reply(door, &item, cx.now);
-        let reply = door.heed(self, cx.now, item.code, reply);
+        self.request_bytes -= item.bytes;
+        self.record_reply(door, &item, cx.now);
+        let reply = door.audit_reply(self, cx.now, item.opcode, reply);
         wire::write_reply(self.out(cx), item.xid, reply);
     }
 
-    /// Like `Zk::heed`, for a logged write. After a denial, the next write needs a precheck.
+    /// Like `Zk::audit_reply`, for a logged write. After a denial, the next write needs a precheck.
     #[inline]
-    pub(super) fn note_denial<'a>(
+    pub(super) fn record_denial<'a>(
         &mut self,
         door: &mut Zk,
         now: Nanos,
         code: i32,
-        noted: &'a [u8],
+        annotated_reply: &'a [u8],
     ) -> &'a [u8] {
-        let reply = door.heed(self, now, code, noted);
+        let reply = door.audit_reply(self, now, code, annotated_reply);
         // Only a denial has an audit note.
-        if reply.len() < noted.len() {
+        if reply.len() < annotated_reply.len() {
             door.has_denied_write = true;
-            if self.precheck == Precheck::Passed {
-                self.precheck = Precheck::Needed;
+            if self.precheck == PrecheckState::Passed {
+                self.precheck = PrecheckState::Needed;
             }
         }
         reply

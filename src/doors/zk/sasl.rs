@@ -1,7 +1,7 @@
 //! SASL logins with DIGEST-MD5 (RFC 2831), as ZooKeeper clients use them.
 //!
 //! ```text
-//! nothing        ──▶
+//! empty token    ──▶
 //!                ◀──  challenge: realm, nonce
 //! response: the user name, and a hash of the password and both nonces
 //!                ──▶
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use md5::{Digest, Md5};
 use ring::hmac;
 
-use super::auth::same;
+use super::auth::constant_time_eq;
 
 /// All ZooKeeper servers use this realm and service name.
 const REALM: &str = "zk-sasl-md5";
@@ -27,35 +27,39 @@ const RESPONSE_MAX: usize = 4096;
 pub struct Users {
     passwords: BTreeMap<String, String>,
     /// The secret key from which nonces are derived.
-    seed: hmac::Key,
-    drawn: AtomicU64,
+    nonce_key: hmac::Key,
+    nonce_counter: AtomicU64,
 }
 
 /// A successful login: the user name and the server's final message.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Proven {
+pub struct SaslSuccess {
     pub user: String,
     pub reply: Vec<u8>,
 }
 
 impl Users {
     pub fn new(passwords: BTreeMap<String, String>, random: fn() -> u64) -> Users {
-        let seed: Vec<u8> = (0..4).flat_map(|_| random().to_le_bytes()).collect();
-        Users { passwords, seed: hmac::Key::new(hmac::HMAC_SHA256, &seed), drawn: AtomicU64::new(0) }
+        let nonce_key: Vec<u8> = (0..4).flat_map(|_| random().to_le_bytes()).collect();
+        Users {
+            passwords,
+            nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &nonce_key),
+            nonce_counter: AtomicU64::new(0),
+        }
     }
 
     /// Returns a unique, unpredictable nonce.
     pub fn nonce(&self) -> String {
-        let nth = self.drawn.fetch_add(1, Ordering::Relaxed);
-        hex::encode(&hmac::sign(&self.seed, &nth.to_le_bytes()).as_ref()[..20])
+        let counter = self.nonce_counter.fetch_add(1, Ordering::Relaxed);
+        hex::encode(&hmac::sign(&self.nonce_key, &counter.to_le_bytes()).as_ref()[..20])
     }
 
     /// Verifies a client's response to the challenge with this nonce. The error text is meant for the log.
-    pub fn judge(&self, nonce: &str, response: &[u8]) -> Result<Proven, &'static str> {
-        let said = directives(response).ok_or("malformed response")?;
-        let get = |key| said.get(key).map(String::as_str);
+    pub fn verify(&self, nonce: &str, response: &[u8]) -> Result<SaslSuccess, &'static str> {
+        let fields = parse_directives(response).ok_or("malformed response")?;
+        let get = |key| fields.get(key).map(String::as_str);
         let realm = get("realm").unwrap_or_default();
-        let (Some(user), Some(cnonce), Some(uri), Some(shown)) =
+        let (Some(user), Some(cnonce), Some(uri), Some(client_digest)) =
             (get("username"), get("cnonce"), get("digest-uri"), get("response"))
         else {
             return Err("the response lacks a required field");
@@ -70,20 +74,27 @@ impl Users {
             return Err("SASL integrity and encryption are not supported");
         }
         let password = self.passwords.get(user).ok_or("no such user")?;
-        let secret = [latin(user), b":".to_vec(), latin(realm), b":".to_vec(), latin(password)].concat();
-        let mut first = [&md5(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
+        let secret = [
+            encode_latin1(user),
+            b":".to_vec(),
+            encode_latin1(realm),
+            b":".to_vec(),
+            encode_latin1(password),
+        ]
+        .concat();
+        let mut ha1 = [&md5(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
         if let Some(authzid) = get("authzid") {
-            first.extend_from_slice(format!(":{authzid}").as_bytes());
+            ha1.extend_from_slice(format!(":{authzid}").as_bytes());
         }
-        let first = hex::encode(md5(&first));
-        let proof = |method: &str| {
-            let second = hex::encode(md5(format!("{method}:{uri}").as_bytes()));
-            hex::encode(md5(format!("{first}:{nonce}:00000001:{cnonce}:auth:{second}").as_bytes()))
+        let ha1 = hex::encode(md5(&ha1));
+        let digest = |method: &str| {
+            let ha2 = hex::encode(md5(format!("{method}:{uri}").as_bytes()));
+            hex::encode(md5(format!("{ha1}:{nonce}:00000001:{cnonce}:auth:{ha2}").as_bytes()))
         };
-        if !same(proof("AUTHENTICATE").as_bytes(), shown.as_bytes()) {
+        if !constant_time_eq(digest("AUTHENTICATE").as_bytes(), client_digest.as_bytes()) {
             return Err("a wrong password");
         }
-        Ok(Proven { user: user.to_owned(), reply: format!("rspauth={}", proof("")).into_bytes() })
+        Ok(SaslSuccess { user: user.to_owned(), reply: format!("rspauth={}", digest("")).into_bytes() })
     }
 }
 
@@ -93,9 +104,9 @@ pub fn challenge(nonce: &str) -> String {
 }
 
 /// Parses a list like `key=value, key="value"`, with backslash escapes inside quotes. Returns `None` if it is malformed.
-fn directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
+fn parse_directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
     let text = std::str::from_utf8(response).ok().filter(|text| text.len() <= RESPONSE_MAX)?;
-    let mut all = BTreeMap::new();
+    let mut directives = BTreeMap::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
         let (key, tail) = rest.split_once('=')?;
@@ -110,26 +121,26 @@ fn directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
                 let mut chars = quoted.char_indices();
                 let end = loop {
                     match chars.next()? {
-                        (at, '"') => break at,
+                        (index, '"') => break index,
                         (_, '\\') => value.push(chars.next()?.1),
-                        (_, plain) => value.push(plain),
+                        (_, ch) => value.push(ch),
                     }
                 };
                 &quoted[end + 1..]
             }
         };
         // Reject duplicate keys.
-        if all.insert(key.trim().to_ascii_lowercase(), value).is_some() {
+        if directives.insert(key.trim().to_ascii_lowercase(), value).is_some() {
             return None;
         }
         rest = rest.trim_start();
         rest = if rest.is_empty() { rest } else { rest.strip_prefix(',')?.trim_start() };
     }
-    Some(all)
+    Some(directives)
 }
 
 /// Encodes text for hashing: in ISO 8859-1 if possible, otherwise in UTF-8.
-fn latin(text: &str) -> Vec<u8> {
+fn encode_latin1(text: &str) -> Vec<u8> {
     let bytes: Option<Vec<u8>> = text.chars().map(|char| u8::try_from(u32::from(char)).ok()).collect();
     bytes.unwrap_or_else(|| text.as_bytes().to_vec())
 }
@@ -144,11 +155,14 @@ mod tests {
 
     #[test]
     fn directives_are_read_with_their_quotes() {
-        let all = directives(br#"username="a\"b, c", NC=1 , empty="" "#).unwrap();
-        assert_eq!((&all["username"][..], &all["nc"][..], &all["empty"][..]), ("a\"b, c", "1", ""));
+        let directives = parse_directives(br#"username="a\"b, c", NC=1 , empty="" "#).unwrap();
+        assert_eq!(
+            (&directives["username"][..], &directives["nc"][..], &directives["empty"][..]),
+            ("a\"b, c", "1", "")
+        );
         for bad in ["x", "a=1,a=2", "a=\"1", "a=\"1\"b=2", "a=\"\\"] {
-            assert_eq!(directives(bad.as_bytes()), None, "{bad}");
+            assert_eq!(parse_directives(bad.as_bytes()), None, "{bad}");
         }
-        assert_eq!(directives(&[0xff, b'=']), None);
+        assert_eq!(parse_directives(&[0xff, b'=']), None);
     }
 }

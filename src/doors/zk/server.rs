@@ -1,19 +1,21 @@
-//! The ZooKeeper door's configuration and the state that its lanes share.
+//! The ZooKeeper door's configuration and the state that its edges share.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_base::keys;
-use quorate_base::keys::{BadConfig, Listen, bad};
-use quorate_base::{Nanos, Origin, Right};
-use quorate_door::{Host, NodeKeys, Page, Places, Seen};
-use quorate_observe::Text;
+use quorate_base::keys::{ConfigError, Listen, config_error};
+use quorate_base::{Nanos, Origin, Permission};
+use quorate_door::{Host, ListenAddresses, NodeSettings, NodeState, Page};
+use quorate_observe::MetricsWriter;
 use quorate_realms::tree::Settings;
 use quorate_realms::tree::acl::Scheme;
 
 use super::sasl::Users;
-use super::{Board, Config, FRAME_LIMIT, IN_TLS, Locals, PLAIN, Zk, jaas, pages};
+use super::{
+    Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas, pages,
+};
 
 keys! {
     /// The ZooKeeper door's flags and configuration keys.
@@ -25,7 +27,7 @@ keys! {
         /// Minimum and maximum ZooKeeper session timeout, in milliseconds [default: 4000,40000]
         #[arg(value_delimiter = ',')]
         pub zk_timeout_ms: Vec<u32>,
-        /// Four-letter words that the ZooKeeper door answers, or * for all [default: srvr]
+        /// Four-letter words to enable on the ZooKeeper door, or * for all [default: srvr]
         #[arg(value_delimiter = ',')]
         pub zk_words: Vec<String>,
         /// USER:HASH of the ZooKeeper superuser (ZooKeeper's `superDigest`)
@@ -49,7 +51,7 @@ keys! {
         /// Keep ZooKeeper sessions on their server instead of in the log. A local session cannot move to another server or create
         /// ephemeral znodes. With `upgrade`, it is replicated when it creates its first one (ZooKeeper's `localSessionsEnabled`
         /// and `localSessionsUpgradingEnabled`) [default: off]
-        pub zk_local_sessions: Locals,
+        pub zk_local_sessions: LocalSessionMode,
         /// Maximum size of a ZooKeeper request in bytes (ZooKeeper's `jute.maxbuffer`) [default: 1048575]
         pub zk_frame: u32,
         /// Maximum ZooKeeper connections from one address, 0 for no limit [default: 60]
@@ -64,75 +66,82 @@ keys! {
 }
 
 impl Args {
-    fn config(&self, at: Option<SocketAddr>, node: &NodeKeys<'_>) -> Result<Config, BadConfig> {
-        let usual = Config::default();
+    fn config(&self, address: Option<SocketAddr>, node: &NodeSettings<'_>) -> Result<Config, ConfigError> {
+        let defaults = Config::default();
         let timeout_ms = match self.zk_timeout_ms.as_deref() {
-            None => usual.timeout_ms,
+            None => defaults.timeout_ms,
             Some(&[low, high]) if low >= 1 && low <= high && high <= i32::MAX as u32 => {
                 (low as i32, high as i32)
             }
             Some(_) => {
-                return Err(bad("zk-timeout-ms", "expected the minimum and the maximum, such as 4000,40000"));
+                return Err(config_error(
+                    "zk-timeout-ms",
+                    "expected the minimum and the maximum, such as 4000,40000",
+                ));
             }
         };
         if self.zk_super.as_ref().is_some_and(|digest| !digest.contains(':')) {
-            return Err(bad("zk-super", "expected USER:HASH, as in ZooKeeper's superDigest"));
+            return Err(config_error("zk-super", "expected USER:HASH, as in ZooKeeper's superDigest"));
         }
-        let frame_max = self.zk_frame.unwrap_or(usual.frame_max);
+        let frame_max = self.zk_frame.unwrap_or(defaults.frame_max);
         if !(1024..=FRAME_LIMIT).contains(&frame_max) {
-            return Err(bad(
+            return Err(config_error(
                 "zk-frame",
                 format!("must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch"),
             ));
         }
-        let demanded = self.zk_demand.iter().flatten().map(|name| match name.trim() {
+        let required_schemes = self.zk_demand.iter().flatten().map(|name| match name.trim() {
             "sasl" if self.zk_sasl.is_none() => {
-                Err(bad("zk-demand", "sasl needs a file of users; set --zk-sasl"))
+                Err(config_error("zk-demand", "sasl needs a file of users; set --zk-sasl"))
             }
             name => [Scheme::Sasl, Scheme::Digest, Scheme::X509, Scheme::Ip]
                 .into_iter()
                 .find(|scheme| scheme.name() == name.as_bytes())
                 .ok_or_else(|| {
-                    bad("zk-demand", format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"))
+                    config_error(
+                        "zk-demand",
+                        format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"),
+                    )
                 }),
         });
-        let demanded = demanded.collect::<Result<_, _>>()?;
-        let usual_settings = Settings::default();
+        let required_schemes = required_schemes.collect::<Result<_, _>>()?;
+        let default_settings = Settings::default();
         let settings = (self.zk_ttl_nodes.is_some() || self.zk_enforce_quota.is_some()).then(|| Settings {
-            ttl_nodes: self.zk_ttl_nodes.unwrap_or(usual_settings.ttl_nodes),
-            enforce_quota: self.zk_enforce_quota.unwrap_or(usual_settings.enforce_quota),
+            ttl_nodes: self.zk_ttl_nodes.unwrap_or(default_settings.ttl_nodes),
+            enforce_quota: self.zk_enforce_quota.unwrap_or(default_settings.enforce_quota),
         });
-        let per_address_max = self.zk_per_address.unwrap_or(usual.per_address_max);
+        let per_address_max = self.zk_per_address.unwrap_or(defaults.per_address_max);
         Ok(Config {
             timeout_ms,
             frame_max,
             per_address_max,
-            words: self.zk_words.clone().unwrap_or(usual.words),
+            allowed_words: self.zk_words.clone().unwrap_or(defaults.allowed_words),
             super_digest: self.zk_super.clone(),
-            users: self.zk_sasl.clone(),
+            jaas_file: self.zk_sasl.clone(),
             sasl_super: self.zk_sasl_super.clone(),
-            demanded,
+            required_schemes,
             reconfig: self.zk_reconfig.unwrap_or(false),
-            keeper: self.zk_keeper.unwrap_or(usual.keeper),
-            locals: self.zk_local_sessions.unwrap_or_default(),
-            shown: self.shown(timeout_ms, per_address_max, at, node),
-            announced: at.map(|at| at.to_string()),
+            keeper: self.zk_keeper.unwrap_or(defaults.keeper),
+            local_sessions: self.zk_local_sessions.unwrap_or_default(),
+            conf_entries: self.conf_entries(timeout_ms, per_address_max, address, node),
+            advertised_address: address.map(|address| address.to_string()),
             settings,
         })
     }
 
     /// The settings that `conf` prints, with ZooKeeper's names and order.
-    fn shown(
+    fn conf_entries(
         &self,
         timeout_ms: (i32, i32),
         per_address_max: u32,
-        at: Option<SocketAddr>,
-        node: &NodeKeys<'_>,
+        address: Option<SocketAddr>,
+        node: &NodeSettings<'_>,
     ) -> Vec<(String, String)> {
-        let data = node.data.display().to_string();
-        let port = |at: Option<SocketAddr>| at.map_or(-1, |at| i32::from(at.port())).to_string();
-        let shown = [
-            ("clientPort", port(at)),
+        let data = node.data_dir.display().to_string();
+        let port =
+            |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port())).to_string();
+        let entries = [
+            ("clientPort", port(address)),
             ("secureClientPort", port(self.zk_tls)),
             ("dataDir", data.clone()),
             ("dataLogDir", data),
@@ -143,13 +152,13 @@ impl Args {
             ("clientPortListenBacklog", "-1".into()),
             ("serverId", node.id.0.to_string()),
         ];
-        shown.map(|(key, value)| (key.to_string(), value)).to_vec()
+        entries.map(|(key, value)| (key.to_string(), value)).to_vec()
     }
 }
 
 pub struct Server {
     config: Arc<Config>,
-    board: Arc<Board>,
+    stats: Arc<ServerStats>,
     users: Option<Arc<Users>>,
     proposed_secret: [u8; 32],
 }
@@ -159,78 +168,79 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Zk;
 
-    const PAGES: Option<&'static str> = Some("/commands");
+    const PAGE_PREFIX: Option<&'static str> = Some("/commands");
 
-    fn check(args: &Args, node: &NodeKeys<'_>) -> Result<(Places, Config), BadConfig> {
-        if args.zk_tls.is_some() && !node.in_tls {
-            return Err(bad("zk-tls", "needs --tls-cert, --tls-key and --tls-ca"));
+    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+        if args.zk_tls.is_some() && !node.has_tls {
+            return Err(config_error("zk-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
-        let at = args.zk.unwrap_or(Listen::At(SocketAddr::from(([127, 0, 0, 1], 2181)))).at();
-        let plain = at.map(|at| (PLAIN, at));
-        let places = plain.into_iter().chain(args.zk_tls.map(|at| (IN_TLS, at))).collect();
-        Ok((places, args.config(at, node)?))
+        let address = args.zk.unwrap_or(Listen::At(SocketAddr::from(([127, 0, 0, 1], 2181)))).address();
+        let plain = address.map(|address| (PLAIN_LISTENER, address));
+        let addresses = plain.into_iter().chain(args.zk_tls.map(|address| (TLS_LISTENER, address))).collect();
+        Ok((addresses, args.config(address, node)?))
     }
 
-    fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
-        let board = Board::new(host.lanes as u8);
+    fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
+        let stats = ServerStats::new(host.edge_count as u8);
         let now_ms = host.now.0 / 1_000_000;
-        board.locals.begin_at((host.random)());
-        board.started_ms.set(now_ms);
-        board.wall_ms.set((host.wall_ms)().saturating_sub(now_ms));
-        let users = config.users.as_ref().map(|file| {
-            let text = (host.read)(file).map_err(|why| bad("zk-sasl", why))?;
-            let users = jaas::users(&String::from_utf8_lossy(&text));
-            let users = users.map_err(|why| bad("zk-sasl", format!("{}: {why}", file.display())))?;
+        stats.local_sessions.seed_ids((host.random)());
+        stats.started_ms.set(now_ms);
+        stats.wall_offset_ms.set((host.wall_ms)().saturating_sub(now_ms));
+        let users = config.jaas_file.as_ref().map(|file| {
+            let text = (host.read_file)(file).map_err(|error| config_error("zk-sasl", error))?;
+            let users = jaas::parse_users(&String::from_utf8_lossy(&text));
+            let users =
+                users.map_err(|error| config_error("zk-sasl", format!("{}: {error}", file.display())))?;
             Ok(Arc::new(Users::new(users, host.random)))
         });
         let mut proposed_secret = [0; 32];
         proposed_secret.as_chunks_mut().0.fill_with(|| (host.random)().to_le_bytes());
         Ok(Server {
             config: Arc::new(config.clone()),
-            board: Arc::new(board),
+            stats: Arc::new(stats),
             users: users.transpose()?,
             proposed_secret,
         })
     }
 
-    fn lane(&self, origin: Origin) -> Zk {
-        let mut door = Zk::new(origin, self.config.clone(), self.board.clone());
-        door.admit(self.users.clone());
+    fn new_door(&self, origin: Origin) -> Zk {
+        let mut door = Zk::new(origin, self.config.clone(), self.stats.clone());
+        door.set_sasl_users(self.users.clone());
         door.propose_secret(self.proposed_secret);
         door
     }
 
-    fn see(&self, seen: &Seen<'_>) {
-        self.board.see(seen);
+    fn observe(&self, state: &NodeState<'_>) {
+        self.stats.observe(state);
     }
 
     /// Uses the names of ZooKeeper's metrics provider.
-    fn numbers(&self, now: Nanos, text: &mut Text) {
-        for (name, value) in pages::numbers(&self.board, now.0 / 1_000_000) {
+    fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
+        for (name, value) in pages::metrics(&self.stats, now.0 / 1_000_000) {
             if value.is_number() {
-                text.foreign(&name, "The ZooKeeper metric of the same name.", value);
+                writer.unprefixed_gauge(&name, "The ZooKeeper metric of the same name.", value);
             }
         }
     }
 
-    fn page(&self, name: &str) -> (&'static str, Right) {
-        // `show` reports an unknown command.
-        pages::command_of(name).unwrap_or(("commands", Right::See))
+    fn page_permission(&self, name: &str) -> (&'static str, Permission) {
+        // `render_page` reports an unknown command.
+        pages::find_command(name).unwrap_or(("commands", Permission::View))
     }
 
-    fn ask(&self, name: &str) -> Option<u64> {
-        pages::needs_lists(name).then(|| self.board.lists.ask())
+    fn request_page_data(&self, name: &str) -> Option<u64> {
+        pages::needs_listings(name).then(|| self.stats.listings.request())
     }
 
-    fn has_answered(&self, asked: u64) -> bool {
-        self.board.lists.are_there(asked)
+    fn is_page_ready(&self, request_id: u64) -> bool {
+        self.stats.listings.are_ready(request_id)
     }
 
-    fn show(&self, name: &str, now: Nanos) -> Page {
+    fn render_page(&self, name: &str, now: Nanos) -> Page {
         if name.is_empty() {
-            return Page { kind: "text/html", body: pages::list() };
+            return Page { content_type: "text/html", body: pages::index_page() };
         }
-        let page = pages::page(name, &self.board, &self.config, now.0 / 1_000_000);
-        Page { kind: "application/json", body: format!("{page}\n") }
+        let page = pages::render(name, &self.stats, &self.config, now.0 / 1_000_000);
+        Page { content_type: "application/json", body: format!("{page}\n") }
     }
 }

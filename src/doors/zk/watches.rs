@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_base::ConnId;
 use quorate_realms::tree::paths;
 
-/// The memory of a watch without its path.
+/// The estimated memory use of a watch, excluding its path.
 const WATCH_BYTES: usize = 192;
 
 /// Watch modes, as bits that can be combined.
@@ -23,14 +23,14 @@ pub mod mode {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum WatchKind {
     Data,
     Child,
 }
 
-/// The paths that one connection watches in either table. Most have one.
+/// The paths that one connection watches in either table. Most connections watch a single path.
 #[derive(Debug, Default)]
-enum Paths {
+enum PathSet {
     #[default]
     None,
     One(Arc<[u8]>),
@@ -58,47 +58,47 @@ pub struct Watches {
     child: Table,
     /// The number of recursive watches by path length. Only ancestors with these lengths need a lookup.
     recursive: BTreeMap<usize, usize>,
-    by_seat: BySeat,
+    by_conn: PathsByConn,
     /// The watched paths of closed connections that have not been removed yet.
-    left: Vec<(ConnId, Paths)>,
+    closed: Vec<(ConnId, PathSet)>,
 }
 
 /// Each connection's watched paths. Indexed by slot, so that an event for thousands of watchers needs no search for each.
 #[derive(Debug, Default)]
-struct BySeat {
-    slots: Vec<(u32, Paths)>,
+struct PathsByConn {
+    slots: Vec<(u32, PathSet)>,
     /// The number of slots that have paths.
     count: usize,
 }
 
-impl Paths {
-    fn shared(&self, path: &[u8]) -> Option<&Arc<[u8]>> {
+impl PathSet {
+    fn get(&self, path: &[u8]) -> Option<&Arc<[u8]>> {
         match self {
-            Paths::None => None,
-            Paths::One(one) => (**one == *path).then_some(one),
-            Paths::Many(many, _) => many.get(path),
+            PathSet::None => None,
+            PathSet::One(single) => (**single == *path).then_some(single),
+            PathSet::Many(set, _) => set.get(path),
         }
     }
 
     fn insert(&mut self, path: Arc<[u8]>) {
         match self {
-            Paths::None => *self = Paths::One(path),
-            Paths::One(one) if *one == path => {}
-            Paths::One(one) => {
-                let length = one.len() + path.len();
-                *self = Paths::Many(BTreeSet::from([one.clone(), path]), length);
+            PathSet::None => *self = PathSet::One(path),
+            PathSet::One(single) if *single == path => {}
+            PathSet::One(single) => {
+                let length = single.len() + path.len();
+                *self = PathSet::Many(BTreeSet::from([single.clone(), path]), length);
             }
-            Paths::Many(many, length) => {
-                *length += path.len() * usize::from(many.insert(path));
+            PathSet::Many(set, length) => {
+                *length += path.len() * usize::from(set.insert(path));
             }
         }
     }
 
     fn pop(&mut self) -> Option<Arc<[u8]>> {
         match self {
-            Paths::Many(many, length) => many.pop_first().inspect(|path| *length -= path.len()),
+            PathSet::Many(set, length) => set.pop_first().inspect(|path| *length -= path.len()),
             _ => match std::mem::take(self) {
-                Paths::One(one) => Some(one),
+                PathSet::One(single) => Some(single),
                 _ => None,
             },
         }
@@ -107,113 +107,113 @@ impl Paths {
     /// Removes a path. Returns true if none remain.
     fn remove(&mut self, path: &[u8]) -> bool {
         match self {
-            Paths::None => return true,
-            Paths::One(one) if **one != *path => return false,
-            Paths::One(_) => {}
-            Paths::Many(many, length) => {
-                *length -= path.len() * usize::from(many.remove(path));
-                if !many.is_empty() {
+            PathSet::None => return true,
+            PathSet::One(single) if **single != *path => return false,
+            PathSet::One(_) => {}
+            PathSet::Many(set, length) => {
+                *length -= path.len() * usize::from(set.remove(path));
+                if !set.is_empty() {
                     return false;
                 }
             }
         }
-        *self = Paths::None;
+        *self = PathSet::None;
         true
     }
 
     fn iter(&self) -> impl Iterator<Item = &Arc<[u8]>> {
-        let (one, many) = match self {
-            Paths::None => (None, None),
-            Paths::One(one) => (Some(one), None),
-            Paths::Many(many, _) => (None, Some(many)),
+        let (single, set) = match self {
+            PathSet::None => (None, None),
+            PathSet::One(single) => (Some(single), None),
+            PathSet::Many(set, _) => (None, Some(set)),
         };
-        one.into_iter().chain(many.into_iter().flatten())
+        single.into_iter().chain(set.into_iter().flatten())
     }
 }
 
-impl BySeat {
-    fn get(&self, conn: ConnId) -> Option<&Paths> {
-        let (generation, own) = self.slots.get(conn.slot as usize)?;
-        (*generation == conn.generation).then_some(own)
+impl PathsByConn {
+    fn get(&self, conn: ConnId) -> Option<&PathSet> {
+        let (generation, watched) = self.slots.get(conn.slot as usize)?;
+        (*generation == conn.generation).then_some(watched)
     }
 
     fn insert(&mut self, conn: ConnId, path: Arc<[u8]>) {
-        let at = conn.slot as usize;
-        if self.slots.len() <= at {
-            self.slots.resize_with(at + 1, Default::default);
+        let index = conn.slot as usize;
+        if self.slots.len() <= index {
+            self.slots.resize_with(index + 1, Default::default);
         }
-        let (generation, own) = &mut self.slots[at];
-        if matches!(own, Paths::None) {
+        let (generation, watched) = &mut self.slots[index];
+        if matches!(watched, PathSet::None) {
             self.count += 1;
             *generation = conn.generation;
         }
         assert_eq!(*generation, conn.generation, "the slot's last connection still watches");
-        own.insert(path);
+        watched.insert(path);
     }
 
     /// Takes all paths of a connection.
-    fn take(&mut self, conn: ConnId) -> Option<Paths> {
-        let (generation, own) = self.slots.get_mut(conn.slot as usize)?;
-        if *generation != conn.generation || matches!(own, Paths::None) {
+    fn take(&mut self, conn: ConnId) -> Option<PathSet> {
+        let (generation, watched) = self.slots.get_mut(conn.slot as usize)?;
+        if *generation != conn.generation || matches!(watched, PathSet::None) {
             return None;
         }
         self.count -= 1;
-        Some(std::mem::take(own))
+        Some(std::mem::take(watched))
     }
 
-    fn forget(&mut self, conn: ConnId, path: &[u8]) {
-        if let Some((generation, own)) = self.slots.get_mut(conn.slot as usize)
+    fn remove(&mut self, conn: ConnId, path: &[u8]) {
+        if let Some((generation, watched)) = self.slots.get_mut(conn.slot as usize)
             && *generation == conn.generation
-            && !matches!(own, Paths::None)
-            && own.remove(path)
+            && !matches!(watched, PathSet::None)
+            && watched.remove(path)
         {
             self.count -= 1;
         }
     }
 
-    fn iter(&self) -> impl Iterator<Item = (ConnId, &Paths)> {
+    fn iter(&self) -> impl Iterator<Item = (ConnId, &PathSet)> {
         (0..)
             .zip(&self.slots)
-            .map(|(slot, (generation, own))| (ConnId { slot, generation: *generation }, own))
+            .map(|(slot, (generation, watched))| (ConnId { slot, generation: *generation }, watched))
     }
 }
 
 impl Watchers {
     fn modes(&self, conn: ConnId) -> u8 {
         match self {
-            Watchers::One(one, modes) if *one == conn => *modes,
+            Watchers::One(watcher, modes) if *watcher == conn => *modes,
             Watchers::One(..) => 0,
-            Watchers::Many(many) => many.get(&conn).copied().unwrap_or(0),
+            Watchers::Many(map) => map.get(&conn).copied().unwrap_or(0),
         }
     }
 
     /// Sets a connection's modes. Returns true if no watchers remain.
     fn set(&mut self, conn: ConnId, modes: u8) -> bool {
         match self {
-            Watchers::One(one, old) if *one == conn => {
+            Watchers::One(watcher, old) if *watcher == conn => {
                 *old = modes;
                 modes == 0
             }
-            Watchers::One(one, old) => {
+            Watchers::One(watcher, old) => {
                 if modes != 0 {
-                    *self = Watchers::Many(BTreeMap::from([(*one, *old), (conn, modes)]));
+                    *self = Watchers::Many(BTreeMap::from([(*watcher, *old), (conn, modes)]));
                 }
                 false
             }
-            Watchers::Many(many) => {
+            Watchers::Many(map) => {
                 if modes == 0 {
-                    many.remove(&conn);
+                    map.remove(&conn);
                 } else {
-                    many.insert(conn, modes);
+                    map.insert(conn, modes);
                 }
-                many.is_empty()
+                map.is_empty()
             }
         }
     }
 
     /// Consumes the one-time watches. Calls `f` with each connection and whether it has no modes left. Returns false if no
     /// watchers remain.
-    fn spend(&mut self, mut f: impl FnMut(ConnId, bool)) -> bool {
+    fn consume(&mut self, mut f: impl FnMut(ConnId, bool)) -> bool {
         match self {
             Watchers::One(conn, modes) => {
                 *modes &= !mode::ONCE;
@@ -221,12 +221,12 @@ impl Watchers {
                 *modes != 0
             }
             // Usually all watches are one-time. Dropping the whole map avoids rebalancing it for each.
-            Watchers::Many(many) if many.values().all(|modes| *modes == mode::ONCE) => {
-                std::mem::take(many).into_keys().for_each(|conn| f(conn, true));
+            Watchers::Many(map) if map.values().all(|modes| *modes == mode::ONCE) => {
+                std::mem::take(map).into_keys().for_each(|conn| f(conn, true));
                 false
             }
-            Watchers::Many(many) => {
-                many.retain(|&conn, modes| {
+            Watchers::Many(map) => {
+                map.retain(|&conn, modes| {
                     *modes &= !mode::ONCE;
                     f(conn, *modes == 0);
                     *modes != 0
@@ -236,10 +236,10 @@ impl Watchers {
         }
     }
 
-    fn each(&self, mut f: impl FnMut(ConnId, u8)) {
+    fn for_each(&self, mut f: impl FnMut(ConnId, u8)) {
         match self {
             Watchers::One(conn, modes) => f(*conn, *modes),
-            Watchers::Many(many) => many.iter().for_each(|(&conn, &modes)| f(conn, modes)),
+            Watchers::Many(map) => map.iter().for_each(|(&conn, &modes)| f(conn, modes)),
         }
     }
 }
@@ -270,7 +270,7 @@ impl Table {
 }
 
 impl Watches {
-    /// Registrations, each path and connection counting once per table.
+    /// The number of watches. Each (path, connection) pair counts once per table.
     pub fn len(&self) -> usize {
         self.data.count + self.child.count
     }
@@ -280,41 +280,41 @@ impl Watches {
     }
 
     /// How many paths a connection watches.
-    pub fn paths_of(&self, conn: ConnId) -> usize {
-        self.by_seat.get(conn).map_or(0, |own| match own {
-            Paths::None => 0,
-            Paths::One(_) => 1,
-            Paths::Many(many, _) => many.len(),
+    pub fn path_count(&self, conn: ConnId) -> usize {
+        self.by_conn.get(conn).map_or(0, |watched| match watched {
+            PathSet::None => 0,
+            PathSet::One(_) => 1,
+            PathSet::Many(set, _) => set.len(),
         })
     }
 
-    /// The memory of a connection's watches. A path counts for each of its watchers, although they share it.
-    pub fn bytes_of(&self, conn: ConnId) -> usize {
-        self.by_seat.get(conn).map_or(0, |own| match own {
-            Paths::None => 0,
-            Paths::One(path) => WATCH_BYTES + path.len(),
-            Paths::Many(many, length) => many.len() * WATCH_BYTES + length,
+    /// The estimated memory use of a connection's watches. A shared path is charged in full to each of its watchers.
+    pub fn conn_bytes(&self, conn: ConnId) -> usize {
+        self.by_conn.get(conn).map_or(0, |watched| match watched {
+            PathSet::None => 0,
+            PathSet::One(path) => WATCH_BYTES + path.len(),
+            PathSet::Many(set, length) => set.len() * WATCH_BYTES + length,
         })
     }
 
     /// The numbers of data watches, watching connections and watched paths. ZooKeeper reports only the data table, but this count
     /// of connections includes those that have only child watches.
-    pub fn breadth(&self) -> (usize, usize, usize) {
-        (self.data.count, self.by_seat.count, self.data.paths.len())
+    pub fn summary(&self) -> (usize, usize, usize) {
+        (self.data.count, self.by_conn.count, self.data.paths.len())
     }
 
-    fn table(&self, kind: Kind) -> &Table {
+    fn table(&self, kind: WatchKind) -> &Table {
         match kind {
-            Kind::Data => &self.data,
-            Kind::Child => &self.child,
+            WatchKind::Data => &self.data,
+            WatchKind::Child => &self.child,
         }
     }
 
-    pub fn modes(&self, kind: Kind, path: &[u8], conn: ConnId) -> u8 {
+    pub fn modes(&self, kind: WatchKind, path: &[u8], conn: ConnId) -> u8 {
         self.table(kind).modes(path, conn)
     }
 
-    fn set(&mut self, kind: Kind, path: &[u8], conn: ConnId, modes: u8) {
+    fn set(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
         let old = self.modes(kind, path, conn);
         if old == modes {
             return;
@@ -330,104 +330,105 @@ impl Watches {
             }
             _ => {}
         }
-        let table = if kind == Kind::Data { &mut self.data } else { &mut self.child };
+        let table = if kind == WatchKind::Data { &mut self.data } else { &mut self.child };
         table.count += usize::from(old == 0);
         table.count -= usize::from(modes == 0);
         if modes != 0 {
-            let known = self.by_seat.get(conn).and_then(|own| own.shared(path));
+            let existing = self.by_conn.get(conn).and_then(|watched| watched.get(path));
             // All watchers of a path share one copy of it.
-            let known = known.or_else(|| table.paths.get_key_value(path).map(|(shared, _)| shared));
-            let shared: Arc<[u8]> = known.cloned().unwrap_or_else(|| path.into());
-            self.by_seat.insert(conn, shared.clone());
+            let existing = existing.or_else(|| table.paths.get_key_value(path).map(|(shared, _)| shared));
+            let shared: Arc<[u8]> = existing.cloned().unwrap_or_else(|| path.into());
+            self.by_conn.insert(conn, shared.clone());
             return table.set(shared, conn, modes);
         }
         table.clear(path, conn);
         if self.data.modes(path, conn) == 0 && self.child.modes(path, conn) == 0 {
-            self.by_seat.forget(conn, path);
+            self.by_conn.remove(conn, path);
         }
     }
 
     /// Adds modes to a connection's watch on a path.
-    pub fn add(&mut self, kind: Kind, path: &[u8], conn: ConnId, modes: u8) {
-        // Otherwise clients could add watches faster than those of closed connections are removed.
+    pub fn add(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
+        // Free at least as much as is added, so that clients cannot add watches faster than closed ones are removed.
         let mut freed = 0;
-        while freed < WATCH_BYTES + path.len() && self.has_left() {
-            freed += self.forget_on();
+        while freed < WATCH_BYTES + path.len() && self.has_pending_cleanup() {
+            freed += self.cleanup_step();
         }
         self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
     }
 
     /// Removes modes. Returns true if the connection had any of them.
-    pub fn remove(&mut self, kind: Kind, path: &[u8], conn: ConnId, modes: u8) -> bool {
+    pub fn remove(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) -> bool {
         let old = self.modes(kind, path, conn);
         self.set(kind, path, conn, old & !modes);
         old & modes != 0
     }
 
-    /// Queues a closed connection's watches for gradual removal by `forget_on`, because there may be thousands.
-    pub fn forget(&mut self, conn: ConnId) {
-        self.left.extend(self.by_seat.take(conn).map(|own| (conn, own)));
+    /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there may be thousands.
+    pub fn on_closed(&mut self, conn: ConnId) {
+        self.closed.extend(self.by_conn.take(conn).map(|watched| (conn, watched)));
     }
 
-    /// Whether `forget_on` has work to do.
-    pub fn has_left(&self) -> bool {
-        !self.left.is_empty()
+    /// Whether `cleanup_step` has work to do.
+    pub fn has_pending_cleanup(&self) -> bool {
+        !self.closed.is_empty()
     }
 
-    /// Removes one watched path of a closed connection, and returns its memory.
-    pub fn forget_on(&mut self) -> usize {
-        let Some((conn, path)) = self.left.last_mut().and_then(|(conn, own)| Some((*conn, own.pop()?)))
+    /// Removes one watched path of a closed connection, and returns the number of bytes freed.
+    pub fn cleanup_step(&mut self) -> usize {
+        let Some((conn, path)) =
+            self.closed.last_mut().and_then(|(conn, watched)| Some((*conn, watched.pop()?)))
         else {
-            self.left.pop();
+            self.closed.pop();
             return 0;
         };
-        self.set(Kind::Data, &path, conn, 0);
-        self.set(Kind::Child, &path, conn, 0);
+        self.set(WatchKind::Data, &path, conn, 0);
+        self.set(WatchKind::Child, &path, conn, 0);
         WATCH_BYTES + path.len()
     }
 
-    /// Appends each connection that must be notified of a change at `path` to `told`, once. Consumes one-time watches.
-    pub fn fire(&mut self, kind: Kind, path: &[u8], told: &mut Vec<ConnId>) {
-        let start = told.len();
+    /// Appends each connection that must be notified of a change at `path` to `recipients`, once. Consumes one-time watches.
+    pub fn fire(&mut self, kind: WatchKind, path: &[u8], recipients: &mut Vec<ConnId>) {
+        let start = recipients.len();
         let (table, other) = match kind {
-            Kind::Data => (&mut self.data, &self.child),
-            Kind::Child => (&mut self.child, &self.data),
+            WatchKind::Data => (&mut self.data, &self.child),
+            WatchKind::Child => (&mut self.child, &self.data),
         };
         if let Some(watchers) = table.paths.get_mut(path) {
             // Collect and remove the watchers in one pass, because there may be thousands.
-            let elsewhere = other.paths.get(path);
-            let (by_seat, mut spent) = (&mut self.by_seat, 0);
-            let is_left = watchers.spend(|conn, is_spent| {
-                told.push(conn);
-                spent += usize::from(is_spent);
-                if is_spent && elsewhere.is_none_or(|watchers| watchers.modes(conn) == 0) {
-                    by_seat.forget(conn, path);
+            let other_watchers = other.paths.get(path);
+            let (by_conn, mut removed) = (&mut self.by_conn, 0);
+            let has_watchers = watchers.consume(|conn, is_removed| {
+                recipients.push(conn);
+                removed += usize::from(is_removed);
+                if is_removed && other_watchers.is_none_or(|watchers| watchers.modes(conn) == 0) {
+                    by_conn.remove(conn, path);
                 }
             });
-            if !is_left {
+            if !has_watchers {
                 table.paths.remove(path);
             }
-            table.count -= spent;
+            table.count -= removed;
         }
-        if kind == Kind::Data && !self.recursive.is_empty() {
-            self.fire_above(path, told);
-            let mut once = told.split_off(start);
-            once.sort_unstable();
-            once.dedup();
-            told.append(&mut once);
+        if kind == WatchKind::Data && !self.recursive.is_empty() {
+            self.fire_recursive(path, recipients);
+            let mut unique = recipients.split_off(start);
+            unique.sort_unstable();
+            unique.dedup();
+            recipients.append(&mut unique);
         }
     }
 
-    fn fire_above(&self, path: &[u8], told: &mut Vec<ConnId>) {
+    fn fire_recursive(&self, path: &[u8], recipients: &mut Vec<ConnId>) {
         if paths::is_root(path) {
             return;
         }
         for &length in self.recursive.range(..path.len()).map(|(length, _)| length).rev() {
-            let is_above = length == 1 || path[length] == b'/';
-            if let Some(watchers) = self.data.paths.get(&path[..length]).filter(|_| is_above) {
-                watchers.each(|conn, modes| {
+            let is_ancestor = length == 1 || path[length] == b'/';
+            if let Some(watchers) = self.data.paths.get(&path[..length]).filter(|_| is_ancestor) {
+                watchers.for_each(|conn, modes| {
                     if modes & mode::RECURSIVE != 0 {
-                        told.push(conn);
+                        recipients.push(conn);
                     }
                 });
             }
@@ -435,17 +436,22 @@ impl Watches {
     }
 
     /// Each connection with the paths that it watches in the data table.
-    pub fn by_seat(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
-        self.by_seat.iter().filter(|(_, own)| !matches!(own, Paths::None)).map(move |(conn, own)| {
-            (conn, own.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0))
-        })
+    pub fn by_conn(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
+        self.by_conn.iter().filter(|(_, watched)| !matches!(watched, PathSet::None)).map(
+            move |(conn, watched)| {
+                (
+                    conn,
+                    watched.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0),
+                )
+            },
+        )
     }
 
     /// Each path in the data table with the connections that watch it.
     pub fn by_path(&self) -> impl Iterator<Item = (&[u8], Vec<ConnId>)> {
         self.data.paths.iter().map(|(path, watchers)| {
             let mut conns = Vec::new();
-            watchers.each(|conn, _| conns.push(conn));
+            watchers.for_each(|conn, _| conns.push(conn));
             (&path[..], conns)
         })
     }
@@ -459,26 +465,26 @@ mod tests {
         ConnId { slot, generation: 1 }
     }
 
-    fn fire(watches: &mut Watches, kind: Kind, path: &str) -> Vec<u32> {
-        let mut told = Vec::new();
-        watches.fire(kind, path.as_bytes(), &mut told);
-        told.iter().map(|conn| conn.slot).collect()
+    fn fire(watches: &mut Watches, kind: WatchKind, path: &str) -> Vec<u32> {
+        let mut recipients = Vec::new();
+        watches.fire(kind, path.as_bytes(), &mut recipients);
+        recipients.iter().map(|conn| conn.slot).collect()
     }
 
     #[test]
     fn one_time_watches_fire_once_and_persistent_watches_remain() {
         let mut watches = Watches::default();
-        watches.add(Kind::Data, b"/a", conn(1), mode::ONCE);
-        watches.add(Kind::Data, b"/a", conn(1), mode::ONCE);
-        watches.add(Kind::Data, b"/a", conn(2), mode::ONCE);
-        watches.add(Kind::Data, b"/a", conn(2), mode::PERSISTENT);
+        watches.add(WatchKind::Data, b"/a", conn(1), mode::ONCE);
+        watches.add(WatchKind::Data, b"/a", conn(1), mode::ONCE);
+        watches.add(WatchKind::Data, b"/a", conn(2), mode::ONCE);
+        watches.add(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT);
         assert_eq!(watches.len(), 2);
-        assert_eq!(fire(&mut watches, Kind::Child, "/a"), [0; 0]);
-        assert_eq!(fire(&mut watches, Kind::Data, "/a"), [1, 2]);
-        assert_eq!(fire(&mut watches, Kind::Data, "/a"), [2]);
-        assert!(watches.remove(Kind::Data, b"/a", conn(2), mode::PERSISTENT));
-        assert!(!watches.remove(Kind::Data, b"/a", conn(2), mode::ANY));
-        assert!(watches.is_empty() && watches.by_seat.count == 0 && watches.data.paths.is_empty());
+        assert_eq!(fire(&mut watches, WatchKind::Child, "/a"), [0; 0]);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [1, 2]);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [2]);
+        assert!(watches.remove(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT));
+        assert!(!watches.remove(WatchKind::Data, b"/a", conn(2), mode::ANY));
+        assert!(watches.is_empty() && watches.by_conn.count == 0 && watches.data.paths.is_empty());
     }
 
     /// Compares random operations with a plain list of registrations.
@@ -488,7 +494,7 @@ mod tests {
         let (mut watches, mut list) = (Watches::default(), BTreeMap::<(bool, String, u32), u8>::new());
         for _ in 0..20_000 {
             let (data, path, slot) = (rng.below(2) == 0, format!("/{}", rng.below(3)), rng.below(6) as u32);
-            let kind = if data { Kind::Data } else { Kind::Child };
+            let kind = if data { WatchKind::Data } else { WatchKind::Child };
             let modes = if rng.below(4) == 0 { mode::PERSISTENT } else { mode::ONCE };
             match rng.below(8) {
                 0..4 => {
@@ -497,45 +503,48 @@ mod tests {
                 }
                 4 => {
                     watches.remove(kind, path.as_bytes(), conn(slot), modes);
-                    list.entry((data, path, slot)).and_modify(|held| *held &= !modes);
+                    list.entry((data, path, slot)).and_modify(|registered| *registered &= !modes);
                 }
                 5 => {
-                    watches.forget(conn(slot));
-                    while watches.has_left() {
-                        watches.forget_on();
+                    watches.on_closed(conn(slot));
+                    while watches.has_pending_cleanup() {
+                        watches.cleanup_step();
                     }
                     list.retain(|(_, _, other), _| *other != slot);
                 }
                 _ => {
-                    let at = |key: &(bool, String, u32)| key.0 == data && key.1 == path;
-                    let told: Vec<u32> = list.keys().filter(|key| at(key)).map(|key| key.2).collect();
-                    assert_eq!(fire(&mut watches, kind, &path), told);
-                    list.iter_mut().filter(|(key, _)| at(key)).for_each(|(_, held)| *held &= !mode::ONCE);
+                    let is_match = |key: &(bool, String, u32)| key.0 == data && key.1 == path;
+                    let recipients: Vec<u32> =
+                        list.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
+                    assert_eq!(fire(&mut watches, kind, &path), recipients);
+                    list.iter_mut()
+                        .filter(|(key, _)| is_match(key))
+                        .for_each(|(_, registered)| *registered &= !mode::ONCE);
                 }
             }
-            list.retain(|_, held| *held != 0);
+            list.retain(|_, registered| *registered != 0);
             assert_eq!(watches.len(), list.len());
             let conns: BTreeSet<u32> = list.keys().map(|key| key.2).collect();
-            assert_eq!(watches.breadth().1, conns.len());
+            assert_eq!(watches.summary().1, conns.len());
         }
     }
 
     #[test]
     fn recursive_watchers_get_one_event_for_each_change_in_their_subtree() {
         let mut watches = Watches::default();
-        watches.add(Kind::Data, b"/", conn(1), mode::RECURSIVE);
-        watches.add(Kind::Data, b"/a", conn(1), mode::RECURSIVE);
-        watches.add(Kind::Data, b"/a", conn(2), mode::PERSISTENT);
-        assert_eq!(fire(&mut watches, Kind::Data, "/a/b/c"), [1]);
-        assert_eq!(fire(&mut watches, Kind::Data, "/ab"), [1]);
-        assert_eq!(fire(&mut watches, Kind::Data, "/a"), [1, 2]);
-        assert_eq!(fire(&mut watches, Kind::Data, "/"), [1]);
-        watches.forget(conn(1));
-        while watches.has_left() {
-            watches.forget_on();
+        watches.add(WatchKind::Data, b"/", conn(1), mode::RECURSIVE);
+        watches.add(WatchKind::Data, b"/a", conn(1), mode::RECURSIVE);
+        watches.add(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/a/b/c"), [1]);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/ab"), [1]);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [1, 2]);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/"), [1]);
+        watches.on_closed(conn(1));
+        while watches.has_pending_cleanup() {
+            watches.cleanup_step();
         }
         assert!(watches.recursive.is_empty());
-        assert_eq!(fire(&mut watches, Kind::Data, "/a/b"), [0; 0]);
+        assert_eq!(fire(&mut watches, WatchKind::Data, "/a/b"), [0; 0]);
         assert_eq!(watches.len(), 1);
     }
 }

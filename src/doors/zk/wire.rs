@@ -3,7 +3,7 @@
 use quorate_realms::tree::jute::{self, Reader, Write};
 
 /// The default limit on a frame's body in bytes, the same as ZooKeeper's.
-pub const FRAME_MAX: u32 = 0xf_ffff;
+pub const DEFAULT_FRAME_MAX: u32 = 0xf_ffff;
 
 /// The highest configurable limit. A request of this size, with the server's prefix, still fits into a batch.
 pub const FRAME_LIMIT: u32 = (2 << 20) - (16 << 10);
@@ -25,8 +25,8 @@ pub struct BadLength {
 
 /// Returns the first frame's body and total size, or `Ok(None)` if the frame is incomplete.
 pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadLength> {
-    let Some((head, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
-    let length = i32::from_be_bytes(*head);
+    let Some((header, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
+    let length = i32::from_be_bytes(*header);
     if length < 0 || length as u32 > max {
         return Err(BadLength { length, max });
     }
@@ -36,29 +36,29 @@ pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadL
 /// The size of the first frame, or 4 if its length field is incomplete.
 pub fn frame_size(input: &[u8]) -> usize {
     match input.split_first_chunk::<4>() {
-        Some((head, _)) => 4 + i32::from_be_bytes(*head).max(0) as usize,
+        Some((header, _)) => 4 + i32::from_be_bytes(*header).max(0) as usize,
         None => 4,
     }
 }
 
 /// The header of every request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct RequestHeader {
     pub xid: i32,
-    pub code: i32,
+    pub opcode: i32,
 }
 
-impl Head {
+impl RequestHeader {
     /// Splits a frame's body into header and record.
-    pub fn split(body: &[u8]) -> jute::Result<(Head, &[u8])> {
+    pub fn split(body: &[u8]) -> jute::Result<(RequestHeader, &[u8])> {
         let mut reader = Reader::new(body);
-        let head = Head { xid: reader.i32()?, code: reader.i32()? };
-        Ok((head, reader.rest()))
+        let header = RequestHeader { xid: reader.i32()?, opcode: reader.i32()? };
+        Ok((header, reader.rest()))
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Connect<'a> {
+pub struct ConnectRequest<'a> {
     pub protocol: i32,
     pub last_zxid: i64,
     pub timeout_ms: i32,
@@ -68,10 +68,10 @@ pub struct Connect<'a> {
     pub read_only: Option<bool>,
 }
 
-impl<'a> Connect<'a> {
-    pub fn read(body: &'a [u8]) -> jute::Result<Connect<'a>> {
+impl<'a> ConnectRequest<'a> {
+    pub fn read(body: &'a [u8]) -> jute::Result<ConnectRequest<'a>> {
         let mut reader = Reader::new(body);
-        Ok(Connect {
+        Ok(ConnectRequest {
             protocol: reader.i32()?,
             last_zxid: reader.i64()?,
             timeout_ms: reader.i32()?,
@@ -83,20 +83,26 @@ impl<'a> Connect<'a> {
 }
 
 /// Writes a handshake response. A response of all zeros means that the session has expired.
-pub fn write_connected(out: &mut Vec<u8>, timeout_ms: i32, session: u64, password: &[u8; 16], flag: bool) {
-    framed(out, |out| {
+pub fn write_connect_response(
+    out: &mut Vec<u8>,
+    timeout_ms: i32,
+    session: u64,
+    password: &[u8; 16],
+    has_read_only_flag: bool,
+) {
+    write_frame(out, |out| {
         out.put_i32(0);
         out.put_i32(timeout_ms);
         out.put_i64(session as i64);
         out.put_bytes(password);
-        if flag {
+        if has_read_only_flag {
             out.put_bool(false);
         }
     });
 }
 
 /// Writes a frame: a length prefix, followed by the bytes that `body` appends.
-pub fn framed(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
+pub fn write_frame(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.put_i32(0);
     body(out);
@@ -104,14 +110,14 @@ pub fn framed(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// A reply whose zxid, error and body the realm wrote.
+/// Writes a response frame. `rest` is the realm's reply: the zxid, the error code and the body.
 pub fn write_reply(out: &mut Vec<u8>, xid: i32, rest: &[u8]) {
     out.put_i32(4 + rest.len() as i32);
     out.put_i32(xid);
     out.extend_from_slice(rest);
 }
 
-pub fn write_head(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32) {
+pub fn write_header(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32) {
     out.put_i32(xid);
     out.put_i64(zxid);
     out.put_i32(err);
@@ -120,7 +126,7 @@ pub fn write_head(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32) {
 /// Writes a watch event. `zxid` is -1 for a change that the client missed while it was disconnected.
 pub fn write_event(out: &mut Vec<u8>, zxid: i64, kind: u8, path: &[u8]) {
     const CONNECTED: i32 = 3;
-    framed(out, |out| {
+    write_frame(out, |out| {
         out.put_i32(xid::EVENT);
         out.put_i64(zxid);
         out.put_i32(0);
@@ -132,6 +138,7 @@ pub fn write_event(out: &mut Vec<u8>, zxid: i64, kind: u8, path: &[u8]) {
 
 /// Derives a session's password as ZooKeeper does, so that clients can resume their sessions after an import.
 pub fn password(session: u64) -> [u8; 16] {
+    // The linear congruential generator of `java.util.Random`.
     const MULTIPLIER: u64 = 0x5_deec_e66d;
     const MASK: u64 = (1 << 48) - 1;
     let mut seed = (session ^ 0xb341_5c00 ^ MULTIPLIER) & MASK;
@@ -162,29 +169,29 @@ mod tests {
     fn a_connect_frame_is_read() {
         let bytes = hex("0000002d 00000000 0000000000000000 00007530 0000000000000000
              00000010 00000000000000000000000000000000 00");
-        let (body, taken) = take_frame(&bytes, FRAME_MAX).unwrap().unwrap();
-        assert_eq!(taken, bytes.len());
-        let connect = Connect::read(body).unwrap();
+        let (body, consumed) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
+        assert_eq!(consumed, bytes.len());
+        let connect = ConnectRequest::read(body).unwrap();
         assert_eq!((connect.timeout_ms, connect.session, connect.read_only), (30_000, 0, Some(false)));
-        assert_eq!(Connect::read(&body[..44]).unwrap().read_only, None);
-        assert!(Connect::read(&body[..43]).is_err());
+        assert_eq!(ConnectRequest::read(&body[..44]).unwrap().read_only, None);
+        assert!(ConnectRequest::read(&body[..43]).is_err());
     }
 
     #[test]
     fn lengths_are_checked_first() {
-        assert_eq!(take_frame(&hex("000f"), FRAME_MAX), Ok(None));
-        assert_eq!(take_frame(&hex("0000000201"), FRAME_MAX), Ok(None));
-        assert!(take_frame(&hex("00100000"), FRAME_MAX).is_err());
-        assert!(take_frame(&hex("ffffffff"), FRAME_MAX).is_err());
+        assert_eq!(take_frame(&hex("000f"), DEFAULT_FRAME_MAX), Ok(None));
+        assert_eq!(take_frame(&hex("0000000201"), DEFAULT_FRAME_MAX), Ok(None));
+        assert!(take_frame(&hex("00100000"), DEFAULT_FRAME_MAX).is_err());
+        assert!(take_frame(&hex("ffffffff"), DEFAULT_FRAME_MAX).is_err());
     }
 
     #[test]
     fn a_ping_and_its_reply() {
         let bytes = hex("00000008 fffffffe 0000000b");
-        let (body, _) = take_frame(&bytes, FRAME_MAX).unwrap().unwrap();
-        assert_eq!(Head::split(body), Ok((Head { xid: xid::PING, code: 11 }, &[][..])));
+        let (body, _) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
+        assert_eq!(RequestHeader::split(body), Ok((RequestHeader { xid: xid::PING, opcode: 11 }, &[][..])));
         let mut out = Vec::new();
-        framed(&mut out, |out| write_head(out, xid::PING, 7, 0));
+        write_frame(&mut out, |out| write_header(out, xid::PING, 7, 0));
         assert_eq!(out, hex("00000010 fffffffe 0000000000000007 00000000"));
     }
 }

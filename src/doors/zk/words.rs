@@ -1,11 +1,11 @@
 //! The four-letter words, in ZooKeeper's formats. A connection that starts with one receives text and is closed.
 //!
-//! Counters and connection lists cover the whole node. `wchc` and `wchp` list only the watches of the connection's own lane.
+//! Counters and connection lists cover the whole node. `wchc` and `wchp` list only the watches of the connection's own edge.
 
 use std::fmt::Write;
 
 use super::Zk;
-use super::board::{Board, Mode};
+use super::stats::{Mode, ServerStats};
 
 /// The reported version: the ZooKeeper release that the door imitates, then quorate's. Some tools require the date.
 pub const VERSION: &str =
@@ -22,7 +22,7 @@ macro_rules! words {
         }
 
         impl Word {
-            pub fn of(bytes: &[u8; 4]) -> Option<Word> {
+            pub fn parse(bytes: &[u8; 4]) -> Option<Word> {
                 $(if bytes == $name.as_bytes() {
                     return Some(Word::$word);
                 })*
@@ -44,38 +44,38 @@ words! {
     Gtmk "gtmk", Stmk "stmk",
 }
 
-pub fn refuse(word: Word, out: &mut Vec<u8>) {
+pub fn write_not_allowed(word: Word, out: &mut Vec<u8>) {
     let text = format!("{} is not executed because it is not in the whitelist.\n", word.name());
     out.extend_from_slice(text.as_bytes());
 }
 
-/// The text of a word that needs nothing from the realm.
-pub fn at_once(word: Word, door: &Zk, serving: bool) -> Option<String> {
+/// The response to a word, or `None` if it needs data from the realm.
+pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<String> {
     match word {
         Word::Ruok => return Some("imok".into()),
-        Word::Isro => return Some(if serving { "rw" } else { "null" }.into()),
+        Word::Isro => return Some(if is_serving { "rw" } else { "null" }.into()),
         Word::Gtmk => return Some("306".into()),
         Word::Stmk => return Some(String::new()),
-        _ if !serving => return Some(format!("{NOT_SERVING}\n")),
+        _ if !is_serving => return Some(format!("{NOT_SERVING}\n")),
         _ => {}
     }
     let mut text = String::new();
     match word {
         Word::Conf => {
-            for (key, value) in &door.config.shown {
+            for (key, value) in &door.config.conf_entries {
                 let _ = writeln!(text, "{key}={value}");
             }
         }
         Word::Cons => {
-            connections(&door.board, true, &mut text);
+            write_connections(&door.stats, true, &mut text);
             text.push('\n');
         }
         Word::Crst => {
-            door.board.reset_conns();
+            door.stats.reset_conns();
             text += "Connection stats reset.\n";
         }
         Word::Srst => {
-            door.board.reset();
+            door.stats.reset();
             text += "Server stats reset.\n";
         }
         Word::Envi => {
@@ -83,14 +83,14 @@ pub fn at_once(word: Word, door: &Zk, serving: bool) -> Option<String> {
             let _ = writeln!(text, "os.name={}\nos.arch={}", std::env::consts::OS, std::env::consts::ARCH);
         }
         Word::Wchs => {
-            let board = &door.board;
+            let stats = &door.stats;
             let (connections, paths) =
-                (board.sum(|lane| &lane.watching), board.sum(|lane| &lane.watched_paths));
+                (stats.sum(|edge| &edge.watching_conns), stats.sum(|edge| &edge.watched_paths));
             let _ = writeln!(text, "{connections} connections watching {paths} paths");
-            let _ = writeln!(text, "Total watches:{}", board.sum(|lane| &lane.data_watches));
+            let _ = writeln!(text, "Total watches:{}", stats.sum(|edge| &edge.data_watches));
         }
         Word::Wchc => {
-            for (conn, paths) in door.watches.by_seat() {
+            for (conn, paths) in door.watches.by_conn() {
                 let _ = writeln!(text, "0x{:x}", door.session_of(conn));
                 for path in paths {
                     let _ = writeln!(text, "\t{}", String::from_utf8_lossy(path));
@@ -114,25 +114,28 @@ pub fn at_once(word: Word, door: &Zk, serving: bool) -> Option<String> {
 }
 
 /// Writes the response to a word that needed data from the realm.
-pub fn answer(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) {
-    let fact = |at: usize| {
-        body.get(at * 8..at * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
+pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) {
+    let read_stat = |index: usize| {
+        body.get(index * 8..index * 8 + 8)
+            .map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
     // ZooKeeper counts the root twice.
-    let (nodes, ephemerals, bytes, sessions) = (fact(0) + 1, fact(1), fact(2), fact(3));
+    let (nodes, ephemerals, bytes, sessions) = (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
     let mut text = String::new();
     match word {
         Word::Srvr | Word::Stat => {
             let _ = writeln!(text, "Zookeeper version: {VERSION}");
             if word == Word::Stat {
                 text += "Clients:\n";
-                connections(&door.board, false, &mut text);
+                write_connections(&door.stats, false, &mut text);
                 text.push('\n');
             }
-            server(&door.board, zxid, nodes, &mut text);
+            write_server_stats(&door.stats, zxid, nodes, &mut text);
         }
         Word::Mntr => {
-            for (key, value) in monitor(&door.board, [nodes, ephemerals, bytes, sessions], door.now_ms()) {
+            for (key, value) in
+                monitor_values(&door.stats, [nodes, ephemerals, bytes, sessions], door.now_ms())
+            {
                 let _ = match value.as_str() {
                     Some(word) => writeln!(text, "zk_{key}\t{word}"),
                     None => writeln!(text, "zk_{key}\t{value}"),
@@ -144,10 +147,10 @@ pub fn answer(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) 
         }
         Word::Dump => {
             out.extend_from_slice(body);
-            let conns = door.board.conns();
+            let conns = door.stats.conns();
             let _ = writeln!(text, "Connections dump:\nConnections Sets (1)/({}):", conns.len());
             for conn in conns {
-                let _ = writeln!(text, "\tip: /{} sessionId: 0x{:x}", conn.from, conn.session.get());
+                let _ = writeln!(text, "\tip: /{} sessionId: 0x{:x}", conn.remote_addr, conn.session.get());
             }
         }
         _ => unreachable!("answered at once"),
@@ -155,64 +158,68 @@ pub fn answer(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) 
     out.extend_from_slice(text.as_bytes());
 }
 
-fn connections(board: &Board, all: bool, text: &mut String) {
-    let wall_ms = board.wall_ms.get();
-    board.conns().iter().for_each(|conn| conn.line(all, wall_ms, text));
+fn write_connections(stats: &ServerStats, is_detailed: bool, text: &mut String) {
+    let wall_offset_ms = stats.wall_offset_ms.get();
+    stats.conns().iter().for_each(|conn| conn.write_line(is_detailed, wall_offset_ms, text));
 }
 
-fn server(board: &Board, zxid: u64, nodes: u64, text: &mut String) {
-    let (mean, most) = board.latency_ms();
-    let _ = writeln!(text, "Latency min/avg/max: 0/{}/{most}", rounded(mean));
-    let _ = writeln!(text, "Received: {}", board.sum(|lane| &lane.received));
-    let _ = writeln!(text, "Sent: {}", board.sum(|lane| &lane.sent));
-    let _ = writeln!(text, "Connections: {}", board.sum(|lane| &lane.connections));
-    let _ = writeln!(text, "Outstanding: {}", board.sum(|lane| &lane.outstanding));
+fn write_server_stats(stats: &ServerStats, zxid: u64, nodes: u64, text: &mut String) {
+    let (mean, max) = stats.latency_ms();
+    let _ = writeln!(text, "Latency min/avg/max: 0/{}/{max}", round_mean(mean));
+    let _ = writeln!(text, "Received: {}", stats.sum(|edge| &edge.received));
+    let _ = writeln!(text, "Sent: {}", stats.sum(|edge| &edge.sent));
+    let _ = writeln!(text, "Connections: {}", stats.sum(|edge| &edge.connections));
+    let _ = writeln!(text, "Outstanding: {}", stats.sum(|edge| &edge.outstanding));
     let _ = writeln!(text, "Zxid: 0x{zxid:x}");
-    let _ = writeln!(text, "Mode: {}", board.mode().name());
+    let _ = writeln!(text, "Mode: {}", stats.mode().name());
     let _ = writeln!(text, "Node count: {nodes}");
-    if board.mode() == Mode::Leader {
+    if stats.mode() == Mode::Leader {
         text.push_str("Proposal sizes last/min/max: -1/-1/-1\n");
     }
 }
 
 /// Rounds a mean to four decimal places, as ZooKeeper does.
-pub fn rounded(mean: f64) -> serde_json::Value {
+pub fn round_mean(mean: f64) -> serde_json::Value {
     serde_json::json!((mean * 10_000.0).round() / 10_000.0)
 }
 
-/// The values for `mntr`, with ZooKeeper's names and mostly in its order. `facts` holds the counts of znodes, ephemeral znodes,
+/// The values for `mntr`, with ZooKeeper's names and mostly in its order. `tree_stats` holds the counts of znodes, ephemeral znodes,
 /// bytes and sessions.
-pub fn monitor(board: &Board, facts: [u64; 4], now_ms: u64) -> Vec<(&'static str, serde_json::Value)> {
-    let [nodes, ephemerals, bytes, sessions] = facts;
-    let (mean, most) = board.latency_ms();
-    let mut all: Vec<(&'static str, serde_json::Value)> =
-        vec![("version", VERSION.into()), ("server_state", board.mode().name().into())];
-    let numbers = [
+pub fn monitor_values(
+    stats: &ServerStats,
+    tree_stats: [u64; 4],
+    now_ms: u64,
+) -> Vec<(&'static str, serde_json::Value)> {
+    let [nodes, ephemerals, bytes, sessions] = tree_stats;
+    let (mean, max) = stats.latency_ms();
+    let mut values: Vec<(&'static str, serde_json::Value)> =
+        vec![("version", VERSION.into()), ("server_state", stats.mode().name().into())];
+    let counters = [
         ("ephemerals_count", ephemerals),
-        ("num_alive_connections", board.sum(|lane| &lane.connections)),
-        ("outstanding_requests", board.sum(|lane| &lane.outstanding)),
+        ("num_alive_connections", stats.sum(|edge| &edge.connections)),
+        ("outstanding_requests", stats.sum(|edge| &edge.outstanding)),
         ("znode_count", nodes),
         ("global_sessions", sessions),
-        ("local_sessions", board.locals.len() as u64),
-        ("packets_sent", board.sum(|lane| &lane.sent)),
-        ("packets_received", board.sum(|lane| &lane.received)),
-        ("watch_count", board.sum(|lane| &lane.watches)),
-        ("auth_failed_count", board.sum(|lane| &lane.auth_failed)),
+        ("local_sessions", stats.local_sessions.len() as u64),
+        ("packets_sent", stats.sum(|edge| &edge.sent)),
+        ("packets_received", stats.sum(|edge| &edge.received)),
+        ("watch_count", stats.sum(|edge| &edge.watches)),
+        ("auth_failed_count", stats.sum(|edge| &edge.auth_failed)),
         ("min_latency", 0),
-        ("max_latency", most),
+        ("max_latency", max),
         ("approximate_data_size", bytes),
-        ("uptime", now_ms.saturating_sub(board.started_ms.get())),
-        ("connection_rejected", board.sum(|lane| &lane.rejected)),
+        ("uptime", now_ms.saturating_sub(stats.started_ms.get())),
+        ("connection_rejected", stats.sum(|edge| &edge.rejected)),
     ];
-    all.extend(numbers.map(|(key, value)| (key, value.into())));
-    all.insert(4, ("avg_latency", rounded(mean)));
-    if board.standing.voters.get() > 1 {
-        all.push(("quorum_size", board.standing.voters.get().into()));
+    values.extend(counters.map(|(key, value)| (key, value.into())));
+    values.insert(4, ("avg_latency", round_mean(mean)));
+    if stats.ensemble.voters.get() > 1 {
+        values.push(("quorum_size", stats.ensemble.voters.get().into()));
     }
-    if board.mode() == Mode::Leader {
-        let followers = board.standing.followers.get();
-        let since = board.standing.leading_since_ms.get();
-        all.extend([
+    if stats.mode() == Mode::Leader {
+        let followers = stats.ensemble.followers.get();
+        let since = stats.ensemble.leading_since_ms.get();
+        values.extend([
             ("learners", followers.into()),
             ("synced_followers", followers.into()),
             ("synced_observers", 0.into()),
@@ -220,5 +227,5 @@ pub fn monitor(board: &Board, facts: [u64; 4], now_ms: u64) -> Vec<(&'static str
             ("leader_uptime", now_ms.saturating_sub(since).into()),
         ]);
     }
-    all
+    values
 }

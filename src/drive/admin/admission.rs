@@ -1,9 +1,8 @@
-//! Limits connections to this door, so that slow clients do not delay others.
+//! Limits connections to the admin door, so that slow clients do not delay others.
 //!
-//! Connections that are sending a request, or receiving a short answer, count separately. Each has a deadline for that, and if
-//! there are too many, the oldest is closed. So a probe that sends its request at once is answered at once, even if others are
-//! slow. Requests that only view the status count among these, because they may need no credential. Requests that operate the
-//! cluster or read its data have their own limit, and are never closed for another connection.
+//! Connections that are sending a request or receiving a short response are evictable. Each has a deadline, and the oldest is
+//! closed when there are too many. Slow clients therefore cannot delay a probe. Status requests are also evictable, because they
+//! may need no credentials. Requests that operate the cluster or read its data have a separate limit and are never evicted.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,62 +15,62 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use tokio::time;
 
-/// The maximum number of connections that are sending a request or receiving a short answer.
+/// The maximum number of connections that are sending a request or receiving a short response.
 const WAITING_MAX: usize = 128;
 
-/// The maximum number of long requests at once: changes of members, snapshots, lists.
-const BUSY_MAX: usize = 64;
+/// The maximum number of concurrent long requests, such as membership changes, snapshots and listings.
+const LONG_REQUESTS_MAX: usize = 64;
 
 /// The time limit for a connection to send a whole request, including the idle time before it.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Admission {
-    came: Cell<u64>,
-    /// In the order of their arrival.
-    waiting: RefCell<BTreeMap<u64, Rc<Waiter>>>,
-    busy: Cell<usize>,
+    next_id: Cell<u64>,
+    /// The evictable connections, in order of arrival.
+    waiters: RefCell<BTreeMap<u64, Rc<Waiter>>>,
+    long_requests: Cell<usize>,
 }
 
 #[derive(Default)]
 struct Waiter {
-    lost: Cell<bool>,
+    is_evicted: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
 impl Admission {
-    /// Runs `work` until it is done, its time is over, or newer connections need its place.
-    pub async fn wait<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let number = self.came.get();
-        self.came.set(number + 1);
+    /// Runs `work` until it completes, times out, or is evicted by a newer connection.
+    pub async fn run_evictable<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let id = self.next_id.get();
+        self.next_id.set(id + 1);
         let waiter = Rc::new(Waiter::default());
-        let first = {
-            let mut waiting = self.waiting.borrow_mut();
-            let first = if waiting.len() >= WAITING_MAX { waiting.pop_first() } else { None };
-            waiting.insert(number, waiter.clone());
-            first
+        let oldest = {
+            let mut waiters = self.waiters.borrow_mut();
+            let oldest = if waiters.len() >= WAITING_MAX { waiters.pop_first() } else { None };
+            waiters.insert(id, waiter.clone());
+            oldest
         };
-        if let Some((_, first)) = first {
-            first.lost.set(true);
-            first.waker.take().into_iter().for_each(Waker::wake);
+        if let Some((_, oldest)) = oldest {
+            oldest.is_evicted.set(true);
+            oldest.waker.take().into_iter().for_each(Waker::wake);
         }
-        let put_out = poll_fn(|cx| {
+        let eviction = poll_fn(|cx| {
             waiter.waker.replace(Some(cx.waker().clone()));
-            if waiter.lost.get() {
+            if waiter.is_evicted.get() {
                 Poll::Ready(Err(ErrorKind::ConnectionAborted.into()))
             } else {
                 Poll::Pending
             }
         });
-        let done = in_time(work.or(put_out)).await;
-        self.waiting.borrow_mut().remove(&number);
-        done
+        let result = with_timeout(work.or(eviction)).await;
+        self.waiters.borrow_mut().remove(&id);
+        result
     }
 
-    /// Takes a place for a long request. `None`: all are taken.
-    pub fn enter(&self) -> Option<Permit<'_>> {
-        (self.busy.get() < BUSY_MAX).then(|| {
-            self.busy.set(self.busy.get() + 1);
+    /// Acquires a permit for a long request. Returns `None` if the limit has been reached.
+    pub fn try_acquire(&self) -> Option<Permit<'_>> {
+        (self.long_requests.get() < LONG_REQUESTS_MAX).then(|| {
+            self.long_requests.set(self.long_requests.get() + 1);
             Permit(self)
         })
     }
@@ -81,10 +80,10 @@ pub struct Permit<'a>(&'a Admission);
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        self.0.busy.set(self.0.busy.get() - 1);
+        self.0.long_requests.set(self.0.long_requests.get() - 1);
     }
 }
 
-pub async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    time::timeout(PATIENCE, work).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+pub async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    time::timeout(REQUEST_TIMEOUT, work).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }

@@ -1,106 +1,109 @@
 //! Sends a snapshot of the node's state to a client.
 //!
-//! The snapshot is made from memory while it is sent, so it costs no disk space or disk time, and needs no quorum. Until it is
-//! sent, the node keeps the old version of each page that writes change.
+//! The snapshot is encoded from memory while it is sent, so it needs no disk I/O and no quorum. Until the download ends, the node
+//! retains the old version of every modified page.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::{Build, ClusterId, PAGE, sum};
+use quorate_base::{Build, ClusterId, PAGE, checksum};
 use quorate_journal::snapshot::{self, Trailer};
-use quorate_pipeline::parcel::{Ask, FrozenState, Pickup};
-use quorate_state::snapshot::Slice;
+use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
+use quorate_state::snapshot::EncodeStep;
 use tokio::task::yield_now;
 use tokio::time;
 
-use super::admission::in_time;
-use super::answer::{self, Reply};
+use super::admission::with_timeout;
+use super::http::{self, Reply};
 use super::{Backend, Stream};
 
-/// The time that a node has to freeze its state, and the time between two checks.
-const PATIENCE: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(5);
+/// The maximum time to wait for the node to freeze its state.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Under writes, a slow download can keep a whole copy of the state in memory. So only this many run at the same time.
-pub const AT_ONCE: usize = 2;
+/// The maximum number of concurrent downloads. Under write load, each slow download can pin a full copy of the state in memory.
+pub const CONCURRENT_MAX: usize = 2;
 
-/// Records that are visited before other requests get a turn.
-const VISITS: usize = 4096;
+/// The number of records to process before yielding to other requests.
+const RECORDS_PER_TURN: usize = 4096;
 
-/// A snapshot whose length is known.
+/// A frozen snapshot that has been measured and is ready to send.
 pub struct Download {
     cluster: ClusterId,
     state: FrozenState,
-    /// The length of its data, without the seal and the trailer.
-    data: u64,
-    _place: Arc<()>,
+    /// The length of the snapshot data, without the seal and the trailer.
+    data_len: u64,
+    _permit: Arc<()>,
 }
 
 impl Download {
     pub async fn prepare(backend: &Backend) -> Result<Download, Reply> {
-        if Arc::strong_count(&backend.downloads) > AT_ONCE {
-            let why = format!(
-                "{AT_ONCE} downloads are running at this node; try again later, or ask another member"
+        if Arc::strong_count(&backend.downloads) > CONCURRENT_MAX {
+            let error = format!(
+                "{CONCURRENT_MAX} downloads are running at this node; try again later, or ask another member"
             );
-            return Err(Reply::error(503, why));
+            return Err(Reply::error(503, error));
         }
-        let place = backend.downloads.clone();
-        let unavailable = |why| Reply::error(503, why);
-        let cluster = backend.questions.status().await.map_err(unavailable)?.cluster;
-        let pickup = Pickup::default();
-        backend.questions.ask(Ask::Freeze(pickup.clone())).await.map_err(unavailable)?;
-        let frozen = async {
+        let permit = backend.downloads.clone();
+        let unavailable = |error| Reply::error(503, error);
+        let cluster = backend.node_client.status().await.map_err(unavailable)?.cluster;
+        let slot = ResultSlot::default();
+        backend.node_client.call(AdminRequest::Freeze(slot.clone())).await.map_err(unavailable)?;
+        let wait_for_state = async {
             loop {
-                match pickup.take() {
+                match slot.take() {
                     Some(state) => return state,
-                    None => time::sleep(LOOK).await,
+                    None => time::sleep(POLL_INTERVAL).await,
                 }
             }
         };
-        let late = "this node does not have its whole state in memory yet; try again, or ask another member";
-        let mut state = time::timeout(PATIENCE, frozen).await.map_err(|_| Reply::error(503, late))?;
+        let timeout_message =
+            "this node does not have its whole state in memory yet; try again, or ask another member";
+        let mut state = time::timeout(FREEZE_TIMEOUT, wait_for_state)
+            .await
+            .map_err(|_| Reply::error(503, timeout_message))?;
         loop {
-            match state.measure.advance(VISITS) {
-                Some(data) => return Ok(Download { cluster, state, data, _place: place }),
+            match state.size_calculator.advance(RECORDS_PER_TURN) {
+                Some(data_len) => return Ok(Download { cluster, state, data_len, _permit: permit }),
                 None => yield_now().await,
             }
         }
     }
 
     pub fn length(&self) -> u64 {
-        self.data + 2 * PAGE as u64
+        self.data_len + 2 * PAGE as u64
     }
 
-    /// Sends the bytes of a snapshot file, with its checksums. The receiver checks them.
-    pub async fn send(mut self, stream: &mut Stream, sent: &mut u64) -> io::Result<()> {
-        in_time(stream.write_all(answer::file_head(self.length()).as_bytes())).await?;
-        let mut hasher = sum::Hasher::default();
+    /// Streams the snapshot file, including the checksums that the receiver verifies.
+    pub async fn send(mut self, stream: &mut Stream, sent_bytes: &mut u64) -> io::Result<()> {
+        with_timeout(stream.write_all(http::file_head(self.length()).as_bytes())).await?;
+        let mut hasher = checksum::Hasher::default();
         loop {
-            match self.state.view.advance(VISITS) {
-                Slice::More => {}
-                Slice::Chunk(chunk) => {
+            match self.state.encoder.advance(RECORDS_PER_TURN) {
+                EncodeStep::More => {}
+                EncodeStep::Chunk(chunk) => {
                     hasher.update(&chunk);
-                    in_time(stream.write_all(&chunk)).await?;
-                    *sent += chunk.len() as u64;
+                    with_timeout(stream.write_all(&chunk)).await?;
+                    *sent_bytes += chunk.len() as u64;
                 }
-                Slice::End => break,
+                EncodeStep::End => break,
             }
             yield_now().await;
         }
-        let seal = snapshot::seal(&self.state.base);
+        let seal = snapshot::encode_seal(&self.state.base);
         let trailer = Trailer {
             cluster: self.cluster,
             index: self.state.base.index,
-            length: *sent,
+            length: *sent_bytes,
             seal_length: seal.len() as u64,
-            data: hasher.digest(),
-            seal: sum::hash128(&seal),
-            build: Build::this(),
+            data_hash: hasher.digest(),
+            seal_hash: checksum::hash128(&seal),
+            build: Build::current(),
         };
         let tail = [seal.padded(), &trailer.encode()].concat();
-        in_time(stream.write_all(&tail)).await?;
-        *sent += tail.len() as u64;
-        in_time(stream.finish()).await
+        with_timeout(stream.write_all(&tail)).await?;
+        *sent_bytes += tail.len() as u64;
+        with_timeout(stream.finish()).await
     }
 }

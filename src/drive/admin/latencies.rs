@@ -3,31 +3,31 @@
 use std::collections::VecDeque;
 
 use hdrhistogram::Histogram;
-use quorate_observe::Published;
+use quorate_observe::SharedHistogram;
 use serde_json::{Value, json};
 
-use super::hour::Hour;
+use super::heatmap::Heatmap;
 
-/// Seconds over which percentiles are taken: enough to include the slowest of a thousand operations on a quiet node, too.
-pub const SPAN: usize = 10;
-/// Seconds for which the number of operations is kept.
-pub const PAST: usize = 180;
+/// The window for percentiles. It is long enough for a 99.9th percentile even on a quiet node.
+pub const WINDOW_SECS: usize = 10;
+/// The retention of the per-second operation counts.
+pub const HISTORY_SECS: usize = 180;
 
-/// One kind of operation, over all lanes.
+/// The latency histograms of one kind of operation, from all edges.
 pub struct LatencySource {
-    /// Its door, or `batch`, and its name.
-    pub of: (&'static str, &'static str),
-    pub latencies: Vec<Published>,
+    /// The component (a door's name or `batch`) and the operation's name.
+    pub key: (&'static str, &'static str),
+    pub histograms: Vec<SharedHistogram>,
 }
 
 struct LatencyTracker {
     source: LatencySource,
-    seen: u64,
-    /// `None`: nothing has been recorded yet.
-    before: Option<Histogram<u64>>,
-    /// Pairs of nanoseconds and a count for each second, the newest last.
-    lately: VecDeque<Vec<(u64, u64)>>,
-    hour: Hour,
+    last_count: u64,
+    /// The cumulative histogram at the previous sample, or `None` if nothing has been recorded yet.
+    previous: Option<Histogram<u64>>,
+    /// The (latency in nanoseconds, count) pairs of each second in the window, oldest second first.
+    recent: VecDeque<Vec<(u64, u64)>>,
+    heatmap: Heatmap,
 }
 
 #[derive(Default)]
@@ -35,101 +35,115 @@ pub struct LatencyTrackers {
     doors: Vec<LatencyTracker>,
     /// The latencies of batches in each stage.
     stages: Vec<LatencyTracker>,
-    past: VecDeque<u64>,
+    op_counts: VecDeque<u64>,
 }
 
 impl LatencyTracker {
     fn new(source: LatencySource) -> LatencyTracker {
-        LatencyTracker { source, seen: 0, before: None, lately: VecDeque::new(), hour: Hour::default() }
+        LatencyTracker {
+            source,
+            last_count: 0,
+            previous: None,
+            recent: VecDeque::new(),
+            heatmap: Heatmap::default(),
+        }
     }
 
     /// Returns the number of operations since the last call.
-    fn look(&mut self, wall_s: u64) -> u64 {
-        let count = self.count();
-        self.hour.add(wall_s, self.lately.back().map_or(&[], |took| took));
+    fn sample(&mut self, wall_s: u64) -> u64 {
+        let count = self.record_delta();
+        self.heatmap.add(wall_s, self.recent.back().map_or(&[], |samples| samples));
         count
     }
 
-    fn count(&mut self) -> u64 {
-        if self.lately.len() == SPAN {
-            self.lately.pop_front();
+    fn record_delta(&mut self) -> u64 {
+        if self.recent.len() == WINDOW_SECS {
+            self.recent.pop_front();
         }
-        let count = self.source.latencies.iter().map(Published::count).sum::<u64>();
-        if count == self.seen {
-            self.lately.push_back(Vec::new());
+        let count = self.source.histograms.iter().map(SharedHistogram::count).sum::<u64>();
+        if count == self.last_count {
+            self.recent.push_back(Vec::new());
             return 0;
         }
-        let mut all = self.source.latencies.iter().map(Published::read);
-        let mut now = all.next().expect("a count comes from some lane");
-        all.for_each(|other| now.add(other).expect("the same bounds"));
-        let mut fresh = now.clone();
-        if let Some(before) = &self.before {
-            fresh.subtract(before).expect("they only grow");
+        let mut histograms = self.source.histograms.iter().map(SharedHistogram::read);
+        let mut current = histograms.next().expect("a count comes from some lane");
+        histograms.for_each(|other| current.add(other).expect("the same bounds"));
+        let mut delta = current.clone();
+        if let Some(previous) = &self.previous {
+            delta.subtract(previous).expect("they only grow");
         }
-        let each = fresh.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value()));
-        self.lately.push_back(each.collect());
-        self.seen = now.len();
-        self.before = Some(now);
-        fresh.len()
+        let samples = delta.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value()));
+        self.recent.push_back(samples.collect());
+        self.last_count = current.len();
+        self.previous = Some(current);
+        delta.len()
     }
 
-    fn shown(&self) -> Option<Value> {
-        let mut all: Vec<(u64, u64)> = self.lately.iter().flatten().copied().collect();
-        all.sort_unstable();
-        all.dedup_by(|next, kept| {
-            let same = next.0 == kept.0;
-            kept.1 += if same { next.1 } else { 0 };
-            same
+    fn to_json(&self) -> Option<Value> {
+        let mut entries: Vec<(u64, u64)> = self.recent.iter().flatten().copied().collect();
+        entries.sort_unstable();
+        entries.dedup_by(|next, previous| {
+            let is_same = next.0 == previous.0;
+            previous.1 += if is_same { next.1 } else { 0 };
+            is_same
         });
-        let (of, op) = self.source.of;
-        (!all.is_empty()).then(|| json!({ "of": of, "op": op, "took": all }))
+        let (component, op) = self.source.key;
+        (!entries.is_empty()).then(|| json!({ "of": component, "op": op, "took": entries }))
     }
 }
 
 impl LatencyTrackers {
     pub fn new(doors: Vec<LatencySource>, stages: Vec<LatencySource>) -> LatencyTrackers {
-        let trackers = |all: Vec<LatencySource>| all.into_iter().map(LatencyTracker::new).collect();
-        LatencyTrackers { doors: trackers(doors), stages: trackers(stages), past: VecDeque::new() }
+        let trackers = |sources: Vec<LatencySource>| sources.into_iter().map(LatencyTracker::new).collect();
+        LatencyTrackers { doors: trackers(doors), stages: trackers(stages), op_counts: VecDeque::new() }
     }
 
-    /// Must be called once a second.
-    pub fn look(&mut self, wall_s: u64) {
-        if self.past.len() == PAST {
-            self.past.pop_front();
+    /// Samples all histograms. Must be called once per second.
+    pub fn sample(&mut self, wall_s: u64) {
+        if self.op_counts.len() == HISTORY_SECS {
+            self.op_counts.pop_front();
         }
-        self.past.push_back(self.doors.iter_mut().map(|door| door.look(wall_s)).sum());
-        self.stages.iter_mut().for_each(|stage| _ = stage.look(wall_s));
+        self.op_counts.push_back(self.doors.iter_mut().map(|door| door.sample(wall_s)).sum());
+        self.stages.iter_mut().for_each(|stage| _ = stage.sample(wall_s));
     }
 
-    /// The last hour of one kind of operation.
-    pub fn hour(&self, of: &str, op: &str) -> Value {
-        let mut all = self.doors.iter().chain(&self.stages);
-        all.find(|tracker| tracker.source.of == (of, op)).map_or(Value::Null, |tracker| tracker.hour.shown())
+    /// Returns the last hour's heatmap for one kind of operation.
+    pub fn heatmap(&self, component: &str, op: &str) -> Value {
+        let mut trackers = self.doors.iter().chain(&self.stages);
+        trackers
+            .find(|tracker| tracker.source.key == (component, op))
+            .map_or(Value::Null, |tracker| tracker.heatmap.to_json())
     }
 
-    pub fn shown(&self) -> Value {
-        let shown = |all: &[LatencyTracker]| all.iter().filter_map(LatencyTracker::shown).collect::<Vec<_>>();
-        let kinds: Vec<_> =
-            self.doors.iter().filter(|tracker| tracker.seen > 0).map(|tracker| tracker.source.of).collect();
+    pub fn to_json(&self) -> Value {
+        let list_json = |entries: &[LatencyTracker]| {
+            entries.iter().filter_map(LatencyTracker::to_json).collect::<Vec<_>>()
+        };
+        let kinds: Vec<_> = self
+            .doors
+            .iter()
+            .filter(|tracker| tracker.last_count > 0)
+            .map(|tracker| tracker.source.key)
+            .collect();
         json!({
             "kinds": kinds,
-            "seconds": self.past.len().min(SPAN),
-            "doors": shown(&self.doors),
-            "stages": shown(&self.stages),
-            "past": self.past,
+            "seconds": self.op_counts.len().min(WINDOW_SECS),
+            "doors": list_json(&self.doors),
+            "stages": list_json(&self.stages),
+            "past": self.op_counts,
         })
     }
 }
 
-/// Adds up one kind of operation over several nodes.
-pub fn gathered<'a>(all: impl Iterator<Item = &'a Value>) -> Histogram<u64> {
-    let mut sum = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("sane bounds");
-    for pair in all.filter_map(Value::as_array).flatten() {
-        if let (Some(span), Some(count)) = (pair[0].as_u64(), pair[1].as_u64()) {
-            sum.saturating_record_n(span, count);
+/// Merges the latency samples of several nodes into one histogram.
+pub fn merge_histograms<'a>(entries: impl Iterator<Item = &'a Value>) -> Histogram<u64> {
+    let mut merged = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("sane bounds");
+    for pair in entries.filter_map(Value::as_array).flatten() {
+        if let (Some(nanos), Some(count)) = (pair[0].as_u64(), pair[1].as_u64()) {
+            merged.saturating_record_n(nanos, count);
         }
     }
-    sum
+    merged
 }
 
 #[cfg(test)]
@@ -141,26 +155,33 @@ mod tests {
 
     #[test]
     fn only_the_last_seconds_are_shown() {
-        let mut lanes = [Latency::default(), Latency::default()];
-        let latencies = lanes.iter().map(Latency::published).collect();
-        let mut trackers =
-            LatencyTrackers::new(vec![LatencySource { of: ("toy", "write"), latencies }], Vec::new());
-        let mut second = |millis: &[u64], now: u64| {
-            for (lane, ms) in lanes.iter_mut().zip(millis) {
-                lane.record_n(Nanos::from_millis(*ms), 10);
-                lane.publish(Nanos::from_millis(now * 1000));
+        let mut edges = [Latency::default(), Latency::default()];
+        let latencies = edges.iter().map(Latency::published).collect();
+        let mut trackers = LatencyTrackers::new(
+            vec![LatencySource { key: ("toy", "write"), histograms: latencies }],
+            Vec::new(),
+        );
+        let mut tick = |millis: &[u64], now: u64| {
+            for (edge, ms) in edges.iter_mut().zip(millis) {
+                edge.record_n(Nanos::from_millis(*ms), 10);
+                edge.publish(Nanos::from_millis(now * 1000));
             }
-            trackers.look(now);
-            let shown = trackers.shown();
-            let took = gathered(shown["doors"].as_array().unwrap().iter().map(|one| &one["took"]));
-            (took.len(), took.max() / 1_000_000, shown["past"].as_array().unwrap().last().unwrap().as_u64())
+            trackers.sample(now);
+            let json = trackers.to_json();
+            let samples =
+                merge_histograms(json["doors"].as_array().unwrap().iter().map(|entry| &entry["took"]));
+            (
+                samples.len(),
+                samples.max() / 1_000_000,
+                json["past"].as_array().unwrap().last().unwrap().as_u64(),
+            )
         };
-        assert_eq!(second(&[500, 5], 1), (20, 501, Some(20)));
-        assert_eq!(second(&[7], 3), (30, 501, Some(10)));
-        for nth in 0..SPAN as u64 - 2 {
-            assert_eq!(second(&[], 5 + nth), (30, 501, Some(0)));
+        assert_eq!(tick(&[500, 5], 1), (20, 501, Some(20)));
+        assert_eq!(tick(&[7], 3), (30, 501, Some(10)));
+        for index in 0..WINDOW_SECS as u64 - 2 {
+            assert_eq!(tick(&[], 5 + index), (30, 501, Some(0)));
         }
-        assert_eq!(second(&[], 50), (10, 7, Some(0)), "the first second is over");
-        assert_eq!(second(&[], 51), (0, 0, Some(0)));
+        assert_eq!(tick(&[], 50), (10, 7, Some(0)), "the first second is over");
+        assert_eq!(tick(&[], 51), (0, 0, Some(0)));
     }
 }

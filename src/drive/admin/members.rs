@@ -1,54 +1,60 @@
-//! Parses changes of members that operators order, and formats members for answers.
+//! Parses operators' membership changes, and formats members as JSON.
 
 use quorate_base::{Incarnation, Member, NodeId, Role, Step};
 use serde_json::json;
 
-pub fn id(text: &str) -> Result<NodeId, String> {
+pub fn parse_id(text: &str) -> Result<NodeId, String> {
     match text.parse() {
         Ok(id @ 1..) => Ok(NodeId(id)),
         _ => Err("a member's id is 1 to 255".into()),
     }
 }
 
-/// `/member/ID?address=A&role=R&incarnation=I`: adds this member, or replaces the one with this id. It starts as a learner.
-pub fn change<'a>(text: &str, field: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, String> {
-    let id = id(text)?;
-    let votes = match field("role") {
+/// Parses `/member/ID?address=A&role=R&incarnation=I`, which adds a member or replaces the member with that id. A new member
+/// starts as a learner.
+pub fn parse_change<'a>(text: &str, param: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, String> {
+    let id = parse_id(text)?;
+    let is_voter = match param("role") {
         Some("learner") => false,
         Some("voter") | None => true,
         Some(_) => return Err("role: voter or learner".into()),
     };
-    let incarnation = match field("incarnation") {
-        None => Incarnation::OPEN,
+    let incarnation = match param("incarnation") {
+        None => Incarnation::UNKNOWN,
         Some(text) => u64::from_str_radix(text, 16)
             .map(Incarnation)
             .map_err(|_| "incarnation: 16 hexadecimal digits, as `quorate format` printed them")?,
     };
-    let mut steps = match (field("address"), field("role")) {
+    let mut steps = match (param("address"), param("role")) {
         (None, Some("voter")) => Vec::new(),
         (address, _) => {
-            vec![Step::Learner { id, incarnation, address: checked(address.unwrap_or_default())? }]
+            vec![Step::AddLearner {
+                id,
+                incarnation,
+                address: validate_address(address.unwrap_or_default())?,
+            }]
         }
     };
-    steps.extend(votes.then_some(Step::Voter { id }));
+    steps.extend(is_voter.then_some(Step::Promote { id }));
     Ok(steps)
 }
 
-/// `/member?add=ID=ADDRESS&learn=ID=ADDRESS&promote=ID&remove=ID`: any number of changes, made in this order.
-pub fn plan(query: &str) -> Result<Vec<Step>, String> {
+/// Parses `/member?add=ID=ADDRESS&learn=ID=ADDRESS&promote=ID&remove=ID`. The query may have any number of changes, which are
+/// applied in the given order.
+pub fn parse_plan(query: &str) -> Result<Vec<Step>, String> {
     let mut steps = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (what, of) = pair.split_once('=').unwrap_or((pair, ""));
-        match what {
+        let (action, argument) = pair.split_once('=').unwrap_or((pair, ""));
+        match action {
             "add" | "learn" => {
-                let (text, address) = of.split_once('=').ok_or(format!("{what}: ID=ADDRESS:PORT"))?;
-                let (id, address) = (id(text)?, checked(address)?);
-                steps.push(Step::Learner { id, incarnation: Incarnation::OPEN, address });
-                steps.extend((what == "add").then_some(Step::Voter { id }));
+                let (text, address) = argument.split_once('=').ok_or(format!("{action}: ID=ADDRESS:PORT"))?;
+                let (id, address) = (parse_id(text)?, validate_address(address)?);
+                steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
+                steps.extend((action == "add").then_some(Step::Promote { id }));
             }
-            "promote" => steps.push(Step::Voter { id: id(of)? }),
-            "remove" => steps.push(Step::Remove { id: id(of)? }),
-            _ => return Err(format!("{what}: a plan is made of add, learn, promote and remove")),
+            "promote" => steps.push(Step::Promote { id: parse_id(argument)? }),
+            "remove" => steps.push(Step::Remove { id: parse_id(argument)? }),
+            _ => return Err(format!("{action}: a plan is made of add, learn, promote and remove")),
         }
     }
     if steps.is_empty() {
@@ -57,28 +63,28 @@ pub fn plan(query: &str) -> Result<Vec<Step>, String> {
     Ok(steps)
 }
 
-fn checked(address: &str) -> Result<String, String> {
-    match Member::can_be_at(address) {
+fn validate_address(address: &str) -> Result<String, String> {
+    match Member::is_valid_address(address) {
         true => Ok(address.to_owned()),
         false => Err("address: the member's peer address, as ADDRESS:PORT or HOST:PORT".into()),
     }
 }
 
-pub fn shown(member: &Member) -> serde_json::Value {
+pub fn member_json(member: &Member) -> serde_json::Value {
     let role = if member.role == Role::Voter { "voter" } else { "learner" };
     let incarnation = match member.incarnation {
-        Incarnation::OPEN => serde_json::Value::Null,
+        Incarnation::UNKNOWN => serde_json::Value::Null,
         incarnation => incarnation.to_string().into(),
     };
     let key = member.key.map(|key| format!("{key:?}"));
     json!({ "id": member.id.0, "role": role, "address": member.address, "incarnation": incarnation, "key": key })
 }
 
-pub fn planned(step: &Step) -> serde_json::Value {
+pub fn step_json(step: &Step) -> serde_json::Value {
     match step {
-        Step::Learner { id, address, .. } => json!({ "learn": id.0, "address": address }),
-        Step::Voter { id } => json!({ "promote": id.0 }),
+        Step::AddLearner { id, address, .. } => json!({ "learn": id.0, "address": address }),
+        Step::Promote { id } => json!({ "promote": id.0 }),
         Step::Remove { id } => json!({ "remove": id.0 }),
-        Step::Move { id, address } => json!({ "move": id.0, "address": address }),
+        Step::UpdateAddress { id, address } => json!({ "move": id.0, "address": address }),
     }
 }

@@ -2,28 +2,28 @@
 //! delay clients.
 
 mod admission;
-mod answer;
-mod board;
-mod browsers;
-mod cached_answer;
-mod callers;
-mod calls;
+mod commands;
+mod connections;
+mod csrf;
+mod dashboard;
 mod download;
-mod endings;
 mod findings;
-mod hour;
+mod heatmap;
+mod http;
 mod latencies;
 mod members;
 mod moves;
+mod node_client;
 mod notify;
-mod orders;
-mod others;
 mod overview;
 mod pages;
+mod peer_client;
 mod peer_requests;
-mod questions;
+mod response_cache;
+mod routes;
 mod server;
 mod stream;
+mod terminate;
 pub mod token;
 mod traces;
 
@@ -34,92 +34,91 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use callers::Callers;
-pub use calls::{CALLS, Call};
-pub use findings::SOON_MS;
+pub use connections::ConnectionLister;
+pub use findings::EXPIRY_WARNING_MS;
 pub use latencies::{LatencySource, LatencyTrackers};
-pub use others::Others;
-pub use peer_requests::Desk;
-pub use questions::Questions;
-use quorate_base::{Identity, Right, Rights};
+pub use node_client::NodeClient;
+pub use peer_client::PeerClient;
+pub use peer_requests::Mailbox;
+use quorate_base::{Identity, Permission, Permissions};
 use quorate_doors::Servers;
-use quorate_observe::Text;
+use quorate_observe::MetricsWriter;
+pub use routes::{ENDPOINTS, Endpoint};
 use server::Server;
 use stream::Stream;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::{net, runtime, time};
 
-use crate::bell::Doorbell;
 use crate::keys::KeyRing;
-use crate::reload::Refused;
+use crate::reload::ReloadErrors;
+use crate::waker::LoopWaker;
 
-/// Writes some of the numbers of `/metrics`.
-pub type Source = Box<dyn Fn(&mut Text) + Send>;
+/// A callback that writes one group of metrics for `/metrics`.
+pub type MetricsSource = Box<dyn Fn(&mut MetricsWriter) + Send>;
 
-/// How often the number of suppressed refusal messages is logged.
-const COUNTED: Duration = Duration::from_secs(10);
+/// The interval at which the number of suppressed rejection messages is logged.
+const SUPPRESSED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The rights that the configuration gives at the moment.
+/// The currently configured permissions, which a reload can replace.
 #[derive(Clone)]
-pub struct Rules(Arc<Mutex<Rights>>);
+pub struct SharedPermissions(Arc<Mutex<Permissions>>);
 
-impl Rules {
-    pub fn new(rights: Rights) -> Rules {
-        Rules(Arc::new(Mutex::new(rights)))
+impl SharedPermissions {
+    pub fn new(permissions: Permissions) -> SharedPermissions {
+        SharedPermissions(Arc::new(Mutex::new(permissions)))
     }
 
-    pub fn replace(&self, rights: Rights) {
-        *self.0.lock().expect("the lock is not poisoned") = rights;
+    pub fn replace(&self, permissions: Permissions) {
+        *self.0.lock().expect("the lock is not poisoned") = permissions;
     }
 
-    pub fn allow(&self, who: Option<&Identity>, right: Right) -> bool {
-        self.0.lock().expect("the lock is not poisoned").allow(who, right)
+    pub fn is_allowed(&self, identity: Option<&Identity>, permission: Permission) -> bool {
+        self.0.lock().expect("the lock is not poisoned").allows(identity, permission)
     }
 
-    fn are_by_token(&self) -> bool {
-        self.0.lock().expect("the lock is not poisoned").are_by_token()
+    fn is_token_based(&self) -> bool {
+        self.0.lock().expect("the lock is not poisoned").is_by_token()
     }
 
-    fn let_pages_write(&self, said: Option<bool>) -> bool {
-        self.0.lock().expect("the lock is not poisoned").let_pages_write(said)
+    fn can_dashboard_write(&self, configured: Option<bool>) -> bool {
+        self.0.lock().expect("the lock is not poisoned").allows_dashboard_writes(configured)
     }
 }
 
 /// The admin door's access to the rest of the node.
 pub struct Backend {
-    pub questions: Questions,
+    pub node_client: NodeClient,
     pub doors: Arc<Servers>,
-    /// Wake the loops that generate the doors' pages.
-    pub bells: Vec<Arc<Doorbell>>,
-    pub sources: Vec<Source>,
-    /// Each download of a snapshot holds a reference.
+    /// The wakers of the event loops that generate the doors' admin pages.
+    pub wakers: Vec<Arc<LoopWaker>>,
+    pub metrics_sources: Vec<MetricsSource>,
+    /// Each snapshot download holds a clone, so the reference count tracks the downloads in progress.
     pub downloads: Arc<()>,
-    /// `None`: without TLS. Otherwise certificates are requested, but clients without one are accepted, with the rights of
+    /// The TLS keys, or `None` for plain HTTP. Client certificates are optional, and a client without one gets the permissions of
     /// `ANYBODY`.
     pub tls: Option<Arc<KeyRing>>,
-    pub rights: Rules,
+    pub permissions: SharedPermissions,
     pub token: token::Token,
-    /// Files whose present content is not in force.
-    pub refused: Refused,
-    /// The configured answer to whether pages may change anything: see `Rights::let_pages_write`.
-    pub writes: Option<bool>,
-    /// The address of this door.
-    pub admin: Option<SocketAddr>,
+    /// The files whose current content failed to reload.
+    pub rejected_files: ReloadErrors,
+    /// The setting for whether the dashboard may make changes. See `Permissions::allows_dashboard_writes`.
+    pub dashboard_writes: Option<bool>,
+    pub admin_address: Option<SocketAddr>,
     pub trackers: RefCell<LatencyTrackers>,
-    /// For questions to the other members, and for theirs to this node.
-    pub others: Others,
-    pub desk: RefCell<Option<Desk>>,
-    pub callers: Callers,
-    /// `None`: the node is not configured for a move.
-    pub mover: Option<Arc<quorate_mover::Desk>>,
+    /// Sends admin queries to other members. Their queries to this node arrive in `mailbox`.
+    pub peer_client: PeerClient,
+    pub mailbox: RefCell<Option<Mailbox>>,
+    pub connections: ConnectionLister,
+    /// The mover's mailbox, or `None` if the node is not configured for a move.
+    pub mover: Option<Arc<quorate_mover::Mailbox>>,
     /// Whether to notify the service manager, and log, when this node is ready.
-    pub tells: bool,
-    /// The process ends once this node has been removed from the cluster.
-    pub ends: bool,
+    pub notify_ready: bool,
+    /// Whether the process exits once this node has been removed from the cluster.
+    pub exit_on_removal: bool,
 }
 
-/// Starts the door's thread, which runs until the process ends. Without a listener the thread does the remaining work, such as
-/// `notify`.
+/// Starts the admin thread, which runs until the process exits. Without a listener, it runs only background tasks such as the
+/// readiness notification.
 pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> {
     listener.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -132,21 +131,21 @@ pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> 
 }
 
 async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
-    if server.tells() {
-        let told = server.clone();
-        spawn_local(async move { notify::once_ready(&told).await });
+    if server.should_notify_ready() {
+        let ready_server = server.clone();
+        spawn_local(async move { notify::notify_when_ready(&ready_server).await });
     }
-    if server.ends() {
-        let left = server.clone();
-        spawn_local(async move { notify::end_once_removed(&left).await });
+    if server.should_exit_on_removal() {
+        let removal_server = server.clone();
+        spawn_local(async move { notify::exit_when_removed(&removal_server).await });
     }
     spawn_local(server.clone().run_background());
     let Some(listener) = listener else { return std::future::pending().await };
-    let counted = server.clone();
+    let log_server = server.clone();
     spawn_local(async move {
         loop {
-            time::sleep(COUNTED).await;
-            counted.count_up();
+            time::sleep(SUPPRESSED_LOG_INTERVAL).await;
+            log_server.log_suppressed();
         }
     });
     loop {
@@ -157,7 +156,7 @@ async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
         let server = server.clone();
         spawn_local(async move {
             // An error ends the connection, so it cannot be reported to the client.
-            let _ = server.receive(stream, from).await;
+            let _ = server.serve_connection(stream, from).await;
         });
     }
 }
@@ -169,113 +168,122 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use quorate_base::{ConnId, Incarnation, Index, Member, Membership, NodeId, Role};
-    use quorate_pipeline::lane::lane;
-    use quorate_pipeline::parcel::{Answer, Ask, Status};
-    use quorate_pipeline::peer::Asked;
+    use quorate_pipeline::channel::channel;
+    use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
+    use quorate_pipeline::peer::AdminQuery;
 
     use super::*;
     use crate::config::Args;
     use crate::start;
 
-    fn get(at: SocketAddr, request: &str) -> String {
-        let mut stream = TcpStream::connect(at).unwrap();
+    fn get(address: SocketAddr, request: &str) -> String {
+        let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
-        let mut all = String::new();
-        stream.read_to_string(&mut all).unwrap();
-        all
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
     #[test]
     fn http_requests_reach_the_node_and_get_responses() {
-        let (asks, mut asked) = lane(4);
-        let (mut answer, answers) = lane(4);
+        let (request_tx, mut incoming) = channel(4);
+        let (mut response_tx, response_rx) = channel(4);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = listener.local_addr().unwrap();
-        let source: Source = Box::new(|text: &mut Text| text.gauge("test", "A test.", &[], 17));
+        let address = listener.local_addr().unwrap();
+        let source: MetricsSource =
+            Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
         let downloads = Arc::new(());
-        let questions = Questions::new(asks, answers, Doorbell::new().unwrap());
-        let (rights, refused) = (Rules::new(Rights::ByToken { certified: false }), Refused::default());
+        let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
+        let (permissions, rejected) =
+            (SharedPermissions::new(Permissions::ByToken { requires_cert: false }), ReloadErrors::default());
         let config = Args::default().check(1).unwrap();
         let doors = Arc::new(Servers::open(&config.doors, &config.listen, &start::host(1)).unwrap());
-        let (sources, bells) = (vec![source], Vec::new());
-        let (tls, tells, ends, writes, admin, others) =
-            (None, false, false, None, Some(at), Others::default());
-        let (desk, mut peers) = Desk::open(Doorbell::new().unwrap());
-        let (trackers, desk) =
-            (RefCell::new(LatencyTrackers::new(Vec::new(), Vec::new())), RefCell::new(Some(desk)));
+        let (metrics_sources, wakers) = (vec![source], Vec::new());
+        let (tls, notify_ready, exit_on_removal, dashboard_writes, admin_address, peer_client) =
+            (None, false, false, None, Some(address), PeerClient::default());
+        let (mailbox, mut peers) = Mailbox::open(LoopWaker::new().unwrap());
+        let (trackers, mailbox) =
+            (RefCell::new(LatencyTrackers::new(Vec::new(), Vec::new())), RefCell::new(Some(mailbox)));
         let data = tempfile::tempdir().unwrap();
-        let token = token::Token::create(data.path(), admin);
-        let close =
+        let token = token::Token::create(data.path(), admin_address);
+        let request_tail =
             format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
         let backend = Backend {
             token,
-            questions,
+            node_client,
             doors,
-            bells,
-            sources,
+            wakers,
+            metrics_sources,
             downloads: downloads.clone(),
             tls,
-            rights,
-            writes,
-            refused,
-            admin,
+            permissions,
+            dashboard_writes,
+            rejected_files: rejected,
+            admin_address,
             trackers,
-            others,
-            desk,
-            callers: Callers::default(),
+            peer_client,
+            mailbox,
+            connections: ConnectionLister::default(),
             mover: None,
-            tells,
-            ends,
+            notify_ready,
+            exit_on_removal,
         };
         start(Some(listener), backend).unwrap();
 
-        assert!(get(at, &format!("GET /healthz {close}")).ends_with("\r\n\r\nok\n"));
-        // The node does not answer yet: a probe must not hang.
-        assert!(get(at, &format!("GET /readyz {close}")).starts_with("HTTP/1.1 503 "));
+        assert!(get(address, &format!("GET /healthz {request_tail}")).ends_with("\r\n\r\nok\n"));
+        // A probe must not hang while the node is unresponsive.
+        assert!(get(address, &format!("GET /readyz {request_tail}")).starts_with("HTTP/1.1 503 "));
 
         let member = Member::new(NodeId(3), Incarnation(7), Role::Voter, "127.0.0.1:7400");
-        let over = Arc::new(AtomicBool::new(false));
-        let is_over = over.clone();
+        let stop = Arc::new(AtomicBool::new(false));
+        let should_stop = stop.clone();
         let node = std::thread::spawn(move || {
-            while !is_over.load(Ordering::Relaxed) {
-                let Some((number, ask)) = asked.take() else {
+            while !should_stop.load(Ordering::Relaxed) {
+                let Some((request_id, request)) = incoming.try_recv() else {
                     std::thread::sleep(Duration::from_millis(1));
                     continue;
                 };
                 let config = Membership::new(vec![member.clone()]);
-                let led = Status { leader: Some(NodeId(2)), commit: Index(5), config, ..Status::default() };
-                let reply = match ask {
-                    Ask::Status => Answer::Status(Box::new(led)),
-                    _ => Answer::Refused("not the leader".into()),
+                let status =
+                    Status { leader: Some(NodeId(2)), commit: Index(5), config, ..Status::default() };
+                let reply = match request {
+                    AdminRequest::Status => AdminResponse::Status(Box::new(status)),
+                    _ => AdminResponse::Rejected("not the leader".into()),
                 };
-                answer.send((number, reply)); // The first question has timed out; its answer is dropped.
+                response_tx.send((request_id, reply)); // The first request has timed out, so its response is dropped.
             }
         });
-        let two = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {close}");
-        let both = get(at, &two);
-        assert!(both.contains("\"leader\":2") && both.contains("\"commit\":5"), "{both}");
-        assert!(both.contains("quorate_commit_index 5") && both.contains("quorate_test 17"), "{both}");
-        let refused = get(at, &format!("POST /transfer?to=3 {close}"));
-        assert!(refused.starts_with("HTTP/1.1 409 ") && refused.contains("not the leader"), "{refused}");
-        let running = vec![downloads; download::AT_ONCE];
-        let busy = get(at, &format!("GET /snapshot {close}"));
-        assert!(busy.starts_with("HTTP/1.1 503 ") && busy.contains("downloads are running"), "{busy}");
-        drop(running);
-        // These members do not authenticate each other: any local process may have asked at the peer port.
-        let mut told = |page: &str| {
-            let asked = Asked { by: None, from: None, page: page.into() };
-            peers.asked.send((ConnId { slot: 1, generation: 1 }, asked));
-            let said = std::iter::repeat_with(|| peers.said.take());
-            let said =
-                said.inspect(|_| std::thread::sleep(Duration::from_millis(1))).flatten().next().unwrap();
-            String::from_utf8(said.1).unwrap()
+        let pipelined = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
+        let responses = get(address, &pipelined);
+        assert!(responses.contains("\"leader\":2") && responses.contains("\"commit\":5"), "{responses}");
+        assert!(
+            responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"),
+            "{responses}"
+        );
+        let rejected = get(address, &format!("POST /transfer?to=3 {request_tail}"));
+        assert!(rejected.starts_with("HTTP/1.1 409 ") && rejected.contains("not the leader"), "{rejected}");
+        let active_downloads = vec![downloads; download::CONCURRENT_MAX];
+        let busy_response = get(address, &format!("GET /snapshot {request_tail}"));
+        assert!(
+            busy_response.starts_with("HTTP/1.1 503 ") && busy_response.contains("downloads are running"),
+            "{busy_response}"
+        );
+        drop(active_downloads);
+        // These members do not authenticate each other, so a request on the peer port may come from any local process.
+        let mut peer_request = |page: &str| {
+            let incoming = AdminQuery { signer: None, remote_ip: None, page: page.into() };
+            peers.requests.send((ConnId { slot: 1, generation: 1 }, incoming));
+            let reply = std::iter::repeat_with(|| peers.responses.try_recv());
+            let reply =
+                reply.inspect(|_| std::thread::sleep(Duration::from_millis(1))).flatten().next().unwrap();
+            String::from_utf8(reply.1).unwrap()
         };
-        std::thread::sleep(Duration::from_millis(50)); // Until the cached status expires.
-        assert!(told("node").contains("\"commit\":5"));
-        assert!(told("order POST /transfer?to=3").contains("do not authenticate"));
-        over.store(true, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_millis(50)); // Wait until the cached status expires.
+        assert!(peer_request("node").contains("\"commit\":5"));
+        assert!(peer_request("order POST /transfer?to=3").contains("do not authenticate"));
+        stop.store(true, Ordering::Relaxed);
         node.join().unwrap();
-        assert!(get(at, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
+        assert!(get(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
     }
 }

@@ -1,51 +1,56 @@
-//! The requests about a move. The leader's mover answers them.
+//! The admin requests for a move, which the leader's mover handles.
 
-use quorate_mover::Order;
+use quorate_mover::MoveCommand;
 use serde_json::{Value, json};
 
 use super::Backend;
-use super::answer::Reply;
-use super::others::PATIENCE;
+use super::http::Reply;
+use super::peer_client::PEER_TIMEOUT;
 
 const UNCONFIGURED: &str =
     "this node is not configured for a move; set `move-from` and `move-servers` on every node";
 
 impl Backend {
-    /// This node's own report.
-    pub fn own_move(&self) -> Value {
-        self.mover.as_ref().map_or(json!({ "phase": null, "trouble": UNCONFIGURED }), |desk| desk.report())
-    }
-
-    /// The leader's report.
-    pub async fn move_report(&self) -> Reply {
-        let Some(leader) = self.leader_elsewhere().await else { return Reply::json(200, self.own_move()) };
-        match self.others.order(&leader, "move".into(), PATIENCE).await {
-            Ok(report) => Reply::json(200, report),
-            Err(why) => Reply::error(503, format!("the leader, node {}, was asked: {why}", leader.id.0)),
-        }
-    }
-
-    /// Every node has the differences and the password, because they are replicated.
-    pub fn move_data(&self) -> Reply {
+    /// Returns the report of this node's mover.
+    pub fn local_move_report(&self) -> Value {
         self.mover
             .as_ref()
-            .map_or_else(|| Reply::error(409, UNCONFIGURED), |desk| Reply::json(200, desk.data()))
+            .map_or(json!({ "phase": null, "trouble": UNCONFIGURED }), |mailbox| mailbox.report())
     }
 
-    /// `what` is the request, to be forwarded if another node leads.
-    pub async fn move_order(&self, order: Order, what: &str) -> Reply {
-        match self.leader_elsewhere().await {
-            Some(leader) => self.pass_to(&leader, what).await,
-            None => self.own_move_order(order),
+    /// Returns the report of the leader's mover.
+    pub async fn move_report(&self) -> Reply {
+        let Some(leader) = self.remote_leader().await else {
+            return Reply::json(200, self.local_move_report());
+        };
+        match self.peer_client.query_one(&leader, "move".into(), PEER_TIMEOUT).await {
+            Ok(report) => Reply::json(200, report),
+            Err(error) => Reply::error(503, format!("the leader, node {}, was asked: {error}", leader.id.0)),
         }
     }
 
-    /// The answer has the order's id, under which the report shows its progress.
-    pub fn own_move_order(&self, order: Order) -> Reply {
+    /// Returns the sampled mismatches and the seal's password. They are replicated, so any node can serve them.
+    pub fn move_data(&self) -> Reply {
+        self.mover.as_ref().map_or_else(
+            || Reply::error(409, UNCONFIGURED),
+            |mailbox| Reply::json(200, mailbox.sensitive_data()),
+        )
+    }
+
+    /// Submits a move command. If another node is the leader, forwards `request_line` to that node.
+    pub async fn move_command(&self, command: MoveCommand, request_line: &str) -> Reply {
+        match self.remote_leader().await {
+            Some(leader) => self.forward_to(&leader, request_line).await,
+            None => self.local_move_command(command),
+        }
+    }
+
+    /// Submits a command to this node's mover. The reply contains the id under which the report shows the command's progress.
+    pub fn local_move_command(&self, command: MoveCommand) -> Reply {
         let id = crate::random() as u32;
-        match self.mover.as_ref().ok_or(UNCONFIGURED).and_then(|desk| desk.order(order, id)) {
+        match self.mover.as_ref().ok_or(UNCONFIGURED).and_then(|mailbox| mailbox.submit(command, id)) {
             Ok(()) => Reply::json(200, json!({ "order": id })),
-            Err(why) => Reply::error(409, why),
+            Err(error) => Reply::error(409, error),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Reports that this node serves: to systemd, for units of `Type=notify`, and in the log. Also ends the process after its
-//! removal, as etcd does.
+//! Reports readiness in the log and to systemd (for units of `Type=notify`). Also exits the process after the node's removal from
+//! the cluster, as etcd does.
 
 use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
@@ -11,27 +11,26 @@ use tokio::time;
 
 use super::server::Server;
 
-/// Time between two checks.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-pub async fn once_ready(server: &Server) {
+pub async fn notify_when_ready(server: &Server) {
     while !server.is_ready().await {
-        time::sleep(LOOK).await;
+        time::sleep(POLL_INTERVAL).await;
     }
-    // Tools look for these words in etcd's log.
+    // Existing tools wait for this exact line from etcd.
     tracing::info!("ready to serve client requests");
-    if let Some(to) = std::env::var_os("NOTIFY_SOCKET") {
-        let sent = address(to.as_encoded_bytes())
-            .and_then(|to| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &to));
-        if let Err(why) = sent {
-            tracing::warn!("cannot tell the service manager that this node is ready: {why}");
+    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+        let result = parse_socket_address(socket.as_encoded_bytes())
+            .and_then(|socket| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &socket));
+        if let Err(error) = result {
+            tracing::warn!("cannot tell the service manager that this node is ready: {error}");
         }
     }
 }
 
-/// Ends the process after this node's removal, as promptly as etcd and with etcd's log message.
-pub async fn end_once_removed(server: &Server) {
+/// Exits the process after this node's removal, with the same delay and log messages as etcd.
+pub async fn exit_when_removed(server: &Server) {
     while !server.is_removed().await {
         time::sleep(SECOND).await;
     }
@@ -43,7 +42,7 @@ pub async fn end_once_removed(server: &Server) {
 }
 
 /// Parses a path, or an abstract name after an `@`.
-fn address(text: &[u8]) -> std::io::Result<SocketAddr> {
+fn parse_socket_address(text: &[u8]) -> std::io::Result<SocketAddr> {
     match text.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(OsStr::from_bytes(text)),

@@ -1,4 +1,4 @@
-//! The status of the whole cluster as one node sees it: the answers of all members, side by side.
+//! The cluster overview, which one node assembles from the status reports of all members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -6,17 +6,17 @@ use std::net::SocketAddr;
 use quorate_base::{Member, NodeId, Role, date, host_of};
 use serde_json::{Value, json};
 
-use super::answer::{self, Files};
 use super::findings::{self, Finding};
-use super::latencies::gathered;
-use super::others::PATIENCE;
-use super::{Backend, hour};
+use super::http::{self, FileStatus};
+use super::latencies::merge_histograms;
+use super::peer_client::PEER_TIMEOUT;
+use super::{Backend, heatmap};
 use crate::clock;
 
-/// A member of the newest configuration with its answer, or the reason why there is none.
+/// A member of the latest configuration, with its status report or the error from querying it.
 pub struct MemberStatus {
     pub member: Member,
-    pub said: Result<Value, String>,
+    pub report: Result<Value, String>,
 }
 
 impl MemberStatus {
@@ -25,212 +25,227 @@ impl MemberStatus {
     }
 
     pub fn status(&self) -> Option<&Value> {
-        self.said.as_ref().ok().map(|said| &said["status"])
+        self.report.as_ref().ok().map(|report| &report["status"])
     }
 
-    pub fn number(&self, key: &str) -> u64 {
+    pub fn status_number(&self, key: &str) -> u64 {
         self.status().and_then(|status| status[key].as_u64()).unwrap_or(0)
     }
 }
 
 impl Backend {
     /// This node's status, for its own pages and for other nodes.
-    pub async fn itself(&self) -> Result<Value, String> {
-        let status = self.questions.cached_status().await?;
+    pub async fn local_status(&self) -> Result<Value, String> {
+        let status = self.node_client.cached_status().await?;
         let peer = status.config.members().iter().find(|member| member.id == status.node);
-        let admin = self.admin.map(|at| url(at, self.tls.is_some(), peer.map_or("", |own| &own.address)));
-        let troubles: Vec<_> =
-            self.doors.browser.troubles().into_iter().map(|(what, remedy)| [what, remedy]).collect();
+        let admin = self
+            .admin_address
+            .map(|address| url(address, self.tls.is_some(), peer.map_or("", |member| &member.address)));
+        let problems: Vec<_> =
+            self.doors.browser.problems().into_iter().map(|(message, remedy)| [message, remedy]).collect();
         Ok(json!({
-            "status": answer::shown(&status, &self.files()),
+            "status": http::status_json(&status, &self.file_status()),
             "clock_ms": clock::wall_ms(),
             "admin": admin,
-            "paces": self.trackers.borrow().shown(),
-            "troubles": troubles,
+            "paces": self.trackers.borrow().to_json(),
+            "troubles": problems,
         }))
     }
 
-    pub fn files(&self) -> Files {
-        let certificates = self.tls.as_ref().map(|tls| tls.now().shown.clone()).unwrap_or_default();
-        Files { certificates, refused: self.refused.now() }
+    pub fn file_status(&self) -> FileStatus {
+        let certificates = self.tls.as_ref().map(|tls| tls.current().cert_info.clone()).unwrap_or_default();
+        FileStatus { certificates, reload_errors: self.rejected_files.current() }
     }
 
-    /// Latencies of one kind of operation over the last hour, for all members that answer.
-    pub async fn hour(&self, of: &str, op: &str) -> Result<Value, String> {
-        let status = self.questions.cached_status().await?;
-        let others = status.others();
-        let mut said = self.others.ask(&others, &format!("hour {of} {op}"), PATIENCE).await;
-        said.push(Ok(json!({ "hour": self.trackers.borrow().hour(of, op) })));
-        let hours = said.iter().filter_map(|said| said.as_ref().ok()).map(|said| &said["hour"]);
-        Ok(hour::gathered(hours, clock::wall_ms() / 1000))
+    /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable members.
+    pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, String> {
+        let status = self.node_client.cached_status().await?;
+        let peers = status.other_members();
+        let mut reports =
+            self.peer_client.query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT).await;
+        reports.push(Ok(json!({ "hour": self.trackers.borrow().heatmap(component, op) })));
+        let heatmaps =
+            reports.iter().filter_map(|reports| reports.as_ref().ok()).map(|reports| &reports["hour"]);
+        Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
     }
 
     /// The status of all members.
-    pub async fn cluster(&self) -> Result<Value, String> {
-        let status = self.questions.cached_status().await?;
-        let own = self.itself().await?;
+    pub async fn cluster_status(&self) -> Result<Value, String> {
+        let status = self.node_client.cached_status().await?;
+        let local = self.local_status().await?;
         let (config, is_me) = (&status.config, |id: NodeId| id == status.node);
-        let mut said = self.others.ask(&status.others(), "node", PATIENCE).await.into_iter();
-        let tell = |member: &Member| {
-            let said = if is_me(member.id) { Ok(own.clone()) } else { said.next().expect("each was asked") };
-            MemberStatus { member: member.clone(), said }
+        let mut reports =
+            self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
+        let to_status = |member: &Member| {
+            let reports =
+                if is_me(member.id) { Ok(local.clone()) } else { reports.next().expect("each was asked") };
+            MemberStatus { member: member.clone(), report: reports }
         };
-        let mut told: Vec<MemberStatus> = config.members().iter().map(tell).collect();
+        let mut statuses: Vec<MemberStatus> = config.members().iter().map(to_status).collect();
         if !config.members().iter().any(|member| is_me(member.id)) {
-            // This node is joining or has been removed. It is shown all the same.
+            // Show this node even though it is still joining or has been removed.
             let member = Member::new(status.node, Default::default(), Role::Learner, "");
-            told.push(MemberStatus { member, said: Ok(own) });
+            statuses.push(MemberStatus { member, report: Ok(local) });
         }
-        Ok(cluster(Some(status.node.0.into()), &told, &date::date(clock::wall_ms() + findings::SOON_MS)))
+        Ok(cluster_json(
+            Some(status.node.0.into()),
+            &statuses,
+            &date::date(clock::wall_ms() + findings::EXPIRY_WARNING_MS),
+        ))
     }
 }
 
-/// The URL of this door for a browser. If it listens at all addresses, that is the host of the node's peer address.
-fn url(at: SocketAddr, in_tls: bool, peer: &str) -> String {
-    let scheme = if in_tls { "https" } else { "http" };
+/// Returns the browser URL of the admin door. If the door listens on a wildcard address, uses the host of the node's peer
+/// address.
+fn url(address: SocketAddr, is_tls: bool, peer: &str) -> String {
+    let scheme = if is_tls { "https" } else { "http" };
     match host_of(peer) {
-        host if at.ip().is_unspecified() && host.contains(':') => {
-            format!("{scheme}://[{host}]:{}", at.port())
+        host if address.ip().is_unspecified() && host.contains(':') => {
+            format!("{scheme}://[{host}]:{}", address.port())
         }
-        host if at.ip().is_unspecified() && !host.is_empty() => format!("{scheme}://{host}:{}", at.port()),
-        _ => format!("{scheme}://{at}"),
+        host if address.ip().is_unspecified() && !host.is_empty() => {
+            format!("{scheme}://{host}:{}", address.port())
+        }
+        _ => format!("{scheme}://{address}"),
     }
 }
 
-/// `soon`: certificates that expire before this date are reported.
-fn cluster(asked: Option<u64>, told: &[MemberStatus], soon: &str) -> Value {
-    let newest = told.iter().map(|one| one.number("commit")).max().unwrap_or(0);
-    let epoch = told.iter().map(|one| one.number("epoch")).max().unwrap_or(0);
-    // A node in an older epoch has missed the last election.
-    let of_epoch = told.iter().filter(|one| one.number("epoch") == epoch);
-    let leader = of_epoch.filter_map(|one| one.status()?["leader"].as_u64()).next();
-    let members: Vec<Value> = told.iter().map(|one| member(one, leader, newest)).collect();
-    let findings = findings::all(told, leader, newest, soon);
-    let leading = told.iter().find(|one| leader == Some(u64::from(one.id())));
-    let cluster = told.iter().find_map(|one| one.status()?["cluster"].as_str());
+/// Builds the response of `/cluster`. Certificates that expire before `expiry_cutoff` are reported as findings.
+fn cluster_json(queried_node: Option<u64>, statuses: &[MemberStatus], expiry_cutoff: &str) -> Value {
+    let max_commit = statuses.iter().map(|node| node.status_number("commit")).max().unwrap_or(0);
+    let epoch = statuses.iter().map(|node| node.status_number("epoch")).max().unwrap_or(0);
+    // Ignore nodes in an older epoch, because they have missed the last election.
+    let in_epoch = statuses.iter().filter(|node| node.status_number("epoch") == epoch);
+    let leader = in_epoch.filter_map(|node| node.status()?["leader"].as_u64()).next();
+    let members: Vec<Value> = statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
+    let findings = findings::diagnose(statuses, leader, max_commit, expiry_cutoff);
+    let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())));
+    let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
     json!({
-        "asked": asked,
+        "asked": queried_node,
         "cluster": cluster,
         "leader": leader,
         "epoch": epoch,
-        "commit": newest,
+        "commit": max_commit,
         "members": members,
-        "plan": leading.and_then(MemberStatus::status).map(|status| &status["plan"]),
-        "findings": findings.iter().map(Finding::shown).collect::<Vec<_>>(),
-        "operations": speeds(told),
-        "way": way(told, leader),
-        "past": past(told),
-        "kinds": kinds(told),
+        "plan": leader_status.and_then(MemberStatus::status).map(|status| &status["plan"]),
+        "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
+        "operations": operation_stats(statuses),
+        "way": write_latency_breakdown(statuses, leader),
+        "past": throughput_history(statuses),
+        "kinds": operation_kinds(statuses),
     })
 }
 
-fn member(told: &MemberStatus, leader: Option<u64>, newest: u64) -> Value {
-    let Member { id, role, address, .. } = &told.member;
-    let votes = *role == Role::Voter;
-    let said = match &told.said {
-        Ok(said) => said,
-        Err(why) => {
-            return json!({ "id": id.0, "role": "silent", "votes": votes, "address": address, "error": why });
+fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Value {
+    let Member { id, role, address, .. } = &node.member;
+    let is_voter = *role == Role::Voter;
+    let report = match &node.report {
+        Ok(report) => report,
+        Err(error) => {
+            return json!({ "id": id.0, "role": "silent", "votes": is_voter, "address": address, "error": error });
         }
     };
-    let status = &said["status"];
+    let status = &report["status"];
     let role = match role {
         _ if leader == Some(u64::from(id.0)) => "leader",
         Role::Learner => "learner",
         Role::Voter if status["leader"].is_null() => "leaderless",
         Role::Voter => "follower",
     };
-    let trackers = said["paces"]["doors"].as_array().into_iter().flatten();
-    let rate = trackers.fold(0.0, |sum, tracker| sum + rate(said, tracker)); // An empty sum would be -0.
+    let trackers = report["paces"]["doors"].as_array().into_iter().flatten();
+    let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker)); // An empty sum would be -0.
     json!({
         "id": id.0,
         "role": role,
-        "votes": votes,
+        "votes": is_voter,
         "address": address,
-        "admin": said["admin"],
+        "admin": report["admin"],
         "snapshot": status["snapshot"],
         "version": status["version"],
         "epoch": status["epoch"],
         "applied": status["applied"],
-        "lag": newest.saturating_sub(told.number("applied")),
+        "lag": max_commit.saturating_sub(node.status_number("applied")),
         "disk": status["disk"],
         "checkpoint": status["checkpoint"],
         "rate": rate,
-        "clock_ahead_ms": said["ahead_ms"],
+        "clock_ahead_ms": report["ahead_ms"],
         "status": status,
     })
 }
 
-/// Operations per second, of one kind at one node.
-fn rate(said: &Value, tracker: &Value) -> f64 {
+/// Returns the operations per second for one kind of operation on one node.
+fn rate(report: &Value, tracker: &Value) -> f64 {
     let pairs = tracker["took"].as_array().into_iter().flatten();
     let count: u64 = pairs.filter_map(|pair| pair[1].as_u64()).sum();
-    count as f64 / said["paces"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
+    count as f64 / report["paces"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
 }
 
-/// Average seconds that a write spends in each stage, by the leader's recent batches. The rest of the clients' latency is due to
-/// edges, queues and the way from a follower to the leader.
-fn way(told: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
-    let leading = told.iter().find(|one| leader == Some(u64::from(one.id())))?.said.as_ref().ok()?;
-    let mean = |all: Vec<&Value>| {
-        let took = gathered(all.into_iter());
-        (!took.is_empty()).then(|| took.mean() / 1e9)
+/// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent batches. The remaining client
+/// latency comes from edges, queues and forwarding to the leader.
+fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
+    let leader_status =
+        statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
+    let mean = |samples: Vec<&Value>| {
+        let latency = merge_histograms(samples.into_iter());
+        (!latency.is_empty()).then(|| latency.mean() / 1e9)
     };
     let stage = |name: &str| {
-        let all = leading["paces"]["stages"].as_array()?;
-        mean(all.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["took"]).collect())
+        let samples = leader_status["paces"]["stages"].as_array()?;
+        mean(samples.iter().filter(|tracker| tracker["op"] == name).map(|tracker| &tracker["took"]).collect())
     };
-    let said = told.iter().filter_map(|one| one.said.as_ref().ok());
-    let trackers = said.flat_map(|said| said["paces"]["doors"].as_array().into_iter().flatten());
-    let whole =
+    let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
+    let trackers = reports.flat_map(|reports| reports["paces"]["doors"].as_array().into_iter().flatten());
+    let total =
         mean(trackers.filter(|tracker| tracker["op"] == "write").map(|tracker| &tracker["took"]).collect())?;
     let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
     let disk = disk.min(commit);
-    let rest = (whole - commit - apply).max(0.0);
+    let rest = (total - commit - apply).max(0.0);
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))
 }
 
-/// Latencies and rates of each kind of operation over all nodes; in seconds.
-fn speeds(told: &[MemberStatus]) -> Vec<Value> {
+/// Returns the cluster-wide rate and latency percentiles, in seconds, of each kind of operation.
+fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
-    for said in told.iter().filter_map(|one| one.said.as_ref().ok()) {
-        for tracker in said["paces"]["doors"].as_array().into_iter().flatten() {
+    for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
+        for tracker in report["paces"]["doors"].as_array().into_iter().flatten() {
             let (door, op) =
                 (tracker["of"].as_str().unwrap_or_default(), tracker["op"].as_str().unwrap_or_default());
-            let (all, sum) = kinds.entry((door, op)).or_default();
-            all.push(&tracker["took"]);
-            *sum += rate(said, tracker);
+            let (samples, total) = kinds.entry((door, op)).or_default();
+            samples.push(&tracker["took"]);
+            *total += rate(report, tracker);
         }
     }
-    let shown = |((door, op), (all, rate)): ((&str, &str), (Vec<&Value>, f64))| {
-        let took = gathered(all.into_iter());
-        let within = |quantile: f64| took.value_at_quantile(quantile) as f64 / 1e9;
+    let to_json = |((door, op), (samples, rate)): ((&str, &str), (Vec<&Value>, f64))| {
+        let latency = merge_histograms(samples.into_iter());
+        let percentile = |quantile: f64| latency.value_at_quantile(quantile) as f64 / 1e9;
         json!({
-            "of": door, "op": op, "rate": rate, "mean": took.mean() / 1e9,
-            "p50": within(0.5), "p99": within(0.99), "p999": within(0.999), "worst": within(1.0),
+            "of": door, "op": op, "rate": rate, "mean": latency.mean() / 1e9,
+            "p50": percentile(0.5), "p99": percentile(0.99), "p999": percentile(0.999), "worst": percentile(1.0),
         })
     };
-    kinds.into_iter().map(shown).collect()
+    kinds.into_iter().map(to_json).collect()
 }
 
-/// The kinds of operations that there have been since the nodes started.
-fn kinds(told: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
-    let said = told.iter().filter_map(|one| one.said.as_ref().ok());
-    let all = said.flat_map(|said| said["paces"]["kinds"].as_array().into_iter().flatten());
-    all.filter_map(|kind| Some((kind[0].as_str()?, kind[1].as_str()?))).collect()
+/// Returns the kinds of operation that any node has served since it started.
+fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
+    let reports = statuses.iter().filter_map(|node| node.report.as_ref().ok());
+    let entries = reports.flat_map(|reports| reports["paces"]["kinds"].as_array().into_iter().flatten());
+    entries.filter_map(|kind| Some((kind[0].as_str()?, kind[1].as_str()?))).collect()
 }
 
-/// The number of operations in each of the last seconds over all nodes, the newest last.
-fn past(told: &[MemberStatus]) -> Vec<u64> {
-    let mut sum = Vec::new();
-    for said in told.iter().filter_map(|one| one.said.as_ref().ok()) {
-        for (ago, count) in said["paces"]["past"].as_array().into_iter().flatten().rev().enumerate() {
-            sum.resize(sum.len().max(ago + 1), 0);
-            sum[ago] += count.as_u64().unwrap_or(0);
+/// Returns the cluster-wide operation count for each recent second, oldest first.
+fn throughput_history(statuses: &[MemberStatus]) -> Vec<u64> {
+    let mut totals = Vec::new();
+    for report in statuses.iter().filter_map(|node| node.report.as_ref().ok()) {
+        for (seconds_ago, count) in report["paces"]["past"].as_array().into_iter().flatten().rev().enumerate()
+        {
+            totals.resize(totals.len().max(seconds_ago + 1), 0);
+            totals[seconds_ago] += count.as_u64().unwrap_or(0);
         }
     }
-    sum.reverse();
-    sum
+    totals.reverse();
+    totals
 }
 
 #[cfg(test)]
@@ -239,9 +254,9 @@ pub mod tests {
 
     use super::*;
 
-    /// The answer of a healthy voter of three, after `spoil` has changed it.
-    pub fn told(id: u8, spoil: impl FnOnce(&mut Value)) -> MemberStatus {
-        let mut said = json!({
+    /// Returns the status of a healthy voter, after applying `modify` to its report.
+    pub fn healthy_member(id: u8, modify: impl FnOnce(&mut Value)) -> MemberStatus {
+        let mut report = json!({
             "status": {
                 "node": id, "leader": 1, "epoch": 7, "commit": 900, "applied": 900, "version": "1.0.0",
                 "unknown": 0, "disk": { "bound": 1000, "taken": 10, "state": 1, "state_max": 100, "lag_ms": 0 },
@@ -250,21 +265,21 @@ pub mod tests {
                 { "of": "toy", "op": "write", "took": [[1_000_000, 99], [u64::from(id) * 100_000_000, 1]] },
             ] },
         });
-        spoil(&mut said);
+        modify(&mut report);
         let member = Member::new(NodeId(id), Incarnation(1), Role::Voter, format!("10.0.0.{id}:7400"));
-        MemberStatus { member, said: Ok(said) }
+        MemberStatus { member, report: Ok(report) }
     }
 
-    pub fn silent(id: u8) -> MemberStatus {
-        MemberStatus { said: Err("its process does not run".into()), ..told(id, |_| {}) }
+    pub fn unreachable_member(id: u8) -> MemberStatus {
+        MemberStatus { report: Err("its process does not run".into()), ..healthy_member(id, |_| {}) }
     }
 
     #[test]
     fn members_are_listed_together_and_their_operations_are_summed() {
-        let behind = told(2, |said| said["status"]["applied"] = 860.into());
-        let page = cluster(Some(2), &[told(1, |_| {}), behind, silent(3)], "");
+        let lagging = healthy_member(2, |report| report["status"]["applied"] = 860.into());
+        let page = cluster_json(Some(2), &[healthy_member(1, |_| {}), lagging, unreachable_member(3)], "");
         let roles: Vec<_> =
-            page["members"].as_array().unwrap().iter().map(|one| one["role"].as_str()).collect();
+            page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
         assert_eq!(roles, [Some("leader"), Some("follower"), Some("silent")]);
         assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));
         assert_eq!(page["past"], json!([10, 3]));
@@ -278,32 +293,32 @@ pub mod tests {
 
     #[test]
     fn write_latency_is_broken_down_by_stage() {
-        let took = |ms: u64| json!([[ms * 1_000_000, 10]]);
+        let latency = |ms: u64| json!([[ms * 1_000_000, 10]]);
         let stages = |commit, disk, apply| {
-            let stage = |(op, ms)| json!({ "of": "batch", "op": op, "took": took(ms) });
+            let stage = |(op, ms)| json!({ "of": "batch", "op": op, "took": latency(ms) });
             json!([("commit", commit), ("disk", disk), ("apply", apply)].map(stage))
         };
-        let leading = told(1, |said| {
-            said["paces"]["stages"] = stages(5, 3, 1);
-            said["paces"]["doors"] = json!([{ "of": "toy", "op": "write", "took": took(10) }]);
+        let leader_status = healthy_member(1, |report| {
+            report["paces"]["stages"] = stages(5, 3, 1);
+            report["paces"]["doors"] = json!([{ "of": "toy", "op": "write", "took": latency(10) }]);
         });
-        let other = told(2, |said| {
-            said["paces"]["stages"] = stages(50, 50, 50);
-            said["paces"]["doors"] = json!([{ "of": "toy", "op": "read", "took": took(500) }]);
+        let follower = healthy_member(2, |report| {
+            report["paces"]["stages"] = stages(50, 50, 50);
+            report["paces"]["doors"] = json!([{ "of": "toy", "op": "read", "took": latency(500) }]);
         });
-        let all = [leading, other];
-        let way = way(&all, Some(1)).unwrap();
+        let statuses = [leader_status, follower];
+        let breakdown = write_latency_breakdown(&statuses, Some(1)).unwrap();
         for (part, ms) in [("disk", 3.0), ("peers", 2.0), ("apply", 1.0), ("rest", 4.0)] {
-            assert!((way[part].as_f64().unwrap() * 1e3 - ms).abs() < 0.1, "{way}");
+            assert!((breakdown[part].as_f64().unwrap() * 1e3 - ms).abs() < 0.1, "{breakdown}");
         }
-        assert!(super::way(&all, None).is_none());
+        assert!(super::write_latency_breakdown(&statuses, None).is_none());
     }
 
     #[test]
     fn links_use_the_address_at_which_the_door_listens() {
-        let at = |listen: &str, peer: &str| url(listen.parse().unwrap(), false, peer);
-        assert_eq!(at("127.0.0.1:7470", "10.0.0.1:7400"), "http://127.0.0.1:7470");
-        assert_eq!(at("0.0.0.0:7470", "node-1.example:7400"), "http://node-1.example:7470");
-        assert_eq!(at("[::]:7470", "[fe80::1]:7400"), "http://[fe80::1]:7470");
+        let url_for = |listen: &str, peer: &str| url(listen.parse().unwrap(), false, peer);
+        assert_eq!(url_for("127.0.0.1:7470", "10.0.0.1:7400"), "http://127.0.0.1:7470");
+        assert_eq!(url_for("0.0.0.0:7470", "node-1.example:7400"), "http://node-1.example:7470");
+        assert_eq!(url_for("[::]:7470", "[fe80::1]:7400"), "http://[fe80::1]:7470");
     }
 }

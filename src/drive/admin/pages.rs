@@ -1,54 +1,54 @@
-//! Pages of the doors, and pages about the replicated data.
+//! Serves the doors' admin pages and the data browser.
 
 use std::time::Duration;
 
-use quorate_doors::{Page, WholePicture};
-use quorate_pipeline::lane::Bell;
+use quorate_doors::{Page, StateView};
+use quorate_pipeline::channel::ChannelWaker;
 
 use super::Backend;
-use super::answer::{NOTHING, Reply};
+use super::http::{CSP_DENY_ALL, Reply};
 use crate::clock;
 
-/// How long to wait until loops have made a page: the number of checks, and the time between two.
-const STEPS: u32 = 200;
-const STEP: Duration = Duration::from_millis(10);
-/// The same for a picture of the state, which takes one turn.
-const LOOKS: u32 = 1_000;
-const LOOK: Duration = Duration::from_millis(2);
+/// The maximum number of polls for the event loops to produce a page.
+const PAGE_POLLS_MAX: u32 = 200;
+const PAGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The maximum number of polls for a read view, which takes one turn to create.
+const VIEW_POLLS_MAX: u32 = 1_000;
+const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Backend {
     pub async fn page(&self, door: u32, name: &str) -> Reply {
-        if let Some(asked) = self.doors.ask(door, name) {
-            self.bells.iter().for_each(|bell| bell.ring());
-            for _ in 0..STEPS {
-                if self.doors.has_answered(door, asked) {
+        if let Some(request_id) = self.doors.request_page_data(door, name) {
+            self.wakers.iter().for_each(|waker| waker.wake());
+            for _ in 0..PAGE_POLLS_MAX {
+                if self.doors.is_page_ready(door, request_id) {
                     break;
                 }
-                tokio::time::sleep(STEP).await;
+                tokio::time::sleep(PAGE_POLL_INTERVAL).await;
             }
         }
-        let Page { kind, body } = self.doors.show(door, name, clock::now());
-        Reply { code: 200, kind, body, policy: NOTHING }
+        let Page { content_type, body } = self.doors.render_page(door, name, clock::now());
+        Reply { code: 200, content_type, body, csp: CSP_DENY_ALL }
     }
 
-    /// A page about the replicated data.
-    pub async fn data(&self, name: &str, query: &str) -> Reply {
-        match self.picture(name).await.map(|picture| picture.show(name, query)) {
+    /// Renders a page of the data browser.
+    pub async fn data_page(&self, name: &str, query: &str) -> Reply {
+        match self.read_view(name).await.map(|view| view.render(name, query)) {
             Ok(Some(page)) => Reply::json(200, page),
             Ok(None) => Reply::error(404, "there is nothing of that name"),
             Err(reply) => reply,
         }
     }
 
-    /// Gets a picture of the replicated data, from which a page is made.
-    pub async fn picture(&self, name: &str) -> Result<WholePicture, Reply> {
+    /// Obtains a read view of the replicated data for the page `name`.
+    pub async fn read_view(&self, name: &str) -> Result<StateView, Reply> {
         let browser = &self.doors.browser;
-        let mut asked = browser.ask(name);
-        for _ in 0..LOOKS {
-            self.bells.iter().for_each(|bell| bell.ring());
-            tokio::time::sleep(LOOK).await;
-            if let Some(picture) = browser.take(name, &mut asked) {
-                return Ok(picture);
+        let mut request_id = browser.request_view(name);
+        for _ in 0..VIEW_POLLS_MAX {
+            self.wakers.iter().for_each(|waker| waker.wake());
+            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
+            if let Some(view) = browser.take_view(name, &mut request_id) {
+                return Ok(view);
             }
         }
         Err(Reply::error(503, "this node is too busy to show its data; try again"))

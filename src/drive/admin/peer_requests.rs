@@ -1,61 +1,64 @@
-//! Answers questions of other nodes' admin doors. These come in at this node's peer port, and this thread answers them.
+//! Serves admin queries from other nodes. They arrive on the peer port, and the admin thread handles them.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_base::ConnId;
-use quorate_pipeline::lane::{Bell, Rx, Tx, lane_with_bell};
-use quorate_pipeline::peer::{self, Asked};
+use quorate_pipeline::channel::{ChannelWaker, Rx, Tx, channel_with_waker};
+use quorate_pipeline::peer::{self, AdminQuery};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use super::server::Server;
-use crate::bell::Doorbell;
+use crate::waker::LoopWaker;
 
-/// The maximum number of questions at once. Each node with an open dashboard asks one per second.
-const PLACES: usize = 32;
+/// The maximum number of queued queries. Each node with an open dashboard sends one per second.
+const CHANNEL_CAPACITY: usize = 32;
 
-pub struct Desk {
-    bell: Arc<Wake>,
-    asked: Rx<(ConnId, Asked)>,
-    said: Tx<(ConnId, Vec<u8>)>,
+pub struct Mailbox {
+    waker: Arc<NotifyWaker>,
+    requests: Rx<(ConnId, AdminQuery)>,
+    responses: Tx<(ConnId, Vec<u8>)>,
 }
 
-/// Wakes this door's thread.
+/// Wakes the admin thread.
 #[derive(Default)]
-struct Wake(Notify);
+struct NotifyWaker(Notify);
 
-impl Bell for Wake {
-    fn ring(&self) {
+impl ChannelWaker for NotifyWaker {
+    fn wake(&self) {
         self.0.notify_one();
     }
 }
 
-impl Desk {
-    /// Returns both ends. `peers` is the bell of the loop with the peer stage.
-    pub fn open(peers: Arc<Doorbell>) -> (Desk, peer::Desk) {
-        let bell = Arc::new(Wake::default());
-        let (to_here, asked) = lane_with_bell(PLACES, bell.clone());
-        let (said, to_peers) = lane_with_bell(PLACES, peers);
-        (Desk { bell, asked, said }, peer::Desk { asked: to_here, said: to_peers })
+impl Mailbox {
+    /// Returns both ends of the mailbox. `peer_waker` wakes the event loop that runs the peer stage.
+    pub fn open(peer_waker: Arc<LoopWaker>) -> (Mailbox, peer::Mailbox) {
+        let waker = Arc::new(NotifyWaker::default());
+        let (request_tx, requests) = channel_with_waker(CHANNEL_CAPACITY, waker.clone());
+        let (responses, response_rx) = channel_with_waker(CHANNEL_CAPACITY, peer_waker);
+        (
+            Mailbox { waker, requests, responses },
+            peer::Mailbox { requests: request_tx, responses: response_rx },
+        )
     }
 }
 
-/// Runs until the process ends.
-pub async fn serve(desk: Desk, server: Rc<Server>) {
-    let Desk { bell, mut asked, said } = desk;
-    let said = Rc::new(std::cell::RefCell::new(said));
+/// Handles peer queries until the process exits.
+pub async fn serve(mailbox: Mailbox, server: Rc<Server>) {
+    let Mailbox { waker, mut requests, responses } = mailbox;
+    let responses = Rc::new(std::cell::RefCell::new(responses));
     loop {
-        while let Some((conn, question)) = asked.take() {
-            let (server, said) = (server.clone(), said.clone());
+        while let Some((conn, query)) = requests.try_recv() {
+            let (server, responses) = (server.clone(), responses.clone());
             spawn_local(async move {
-                let answer = server.answer_peer(&question).await;
-                let mut said = said.borrow_mut();
-                if said.room() > 0 {
-                    said.send((conn, answer.to_string().into_bytes()));
+                let response = server.handle_peer_query(&query).await;
+                let mut responses = responses.borrow_mut();
+                if responses.free_slots() > 0 {
+                    responses.send((conn, response.to_string().into_bytes()));
                 }
             });
         }
-        bell.0.notified().await;
+        waker.0.notified().await;
     }
 }

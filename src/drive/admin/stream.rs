@@ -15,86 +15,86 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Does the TLS handshake, if there is a `config`.
+    /// Performs the TLS handshake if `config` is given.
     pub async fn accept(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> io::Result<Stream> {
         let Some(config) = config else { return Ok(Stream::Plain(stream)) };
         let session = ServerConnection::new(config.clone()).map_err(io::Error::other)?;
-        let mut both = Box::new((session, stream));
-        while both.0.is_handshaking() {
-            if !take_in(&mut both).await? {
+        let mut conn = Box::new((session, stream));
+        while conn.0.is_handshaking() {
+            if !read_tls(&mut conn).await? {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(Stream::Tls(both))
+        Ok(Stream::Tls(conn))
     }
 
-    /// The identity in the client's certificate, if it has shown one.
-    pub fn by(&self) -> Option<Arc<Identity>> {
+    /// The identity in the client's certificate, if the client presented one.
+    pub fn peer_identity(&self) -> Option<Arc<Identity>> {
         match self {
             Stream::Plain(_) => None,
-            Stream::Tls(both) => tls::identity(both.0.peer_certificates()),
+            Stream::Tls(conn) => tls::identity(conn.0.peer_certificates()),
         }
     }
 
     /// Returns 0 when the client has ended the connection.
-    pub async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let both = match self {
-            Stream::Plain(stream) => return stream.read(into).await,
-            Stream::Tls(both) => both,
+    pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let conn = match self {
+            Stream::Plain(stream) => return stream.read(buf).await,
+            Stream::Tls(conn) => conn,
         };
         loop {
-            match both.0.reader().read(into) {
+            match conn.0.reader().read(buf) {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                read => return read,
+                result => return result,
             }
-            if !take_in(both).await? {
+            if !read_tls(conn).await? {
                 return Ok(0);
             }
         }
     }
 
     pub async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let both = match self {
+        let conn = match self {
             Stream::Plain(stream) => return stream.write_all(bytes).await,
-            Stream::Tls(both) => both,
+            Stream::Tls(conn) => conn,
         };
         let mut rest = bytes;
         while !rest.is_empty() {
-            let taken = both.0.writer().write(rest)?;
-            rest = &rest[taken..];
-            hand_out(both).await?;
+            let written = conn.0.writer().write(rest)?;
+            rest = &rest[written..];
+            flush_tls(conn).await?;
         }
         Ok(())
     }
 
-    /// Sends close_notify, so that the client can tell this end from a cut connection.
+    /// Sends close_notify, so that the client can distinguish a clean shutdown from a truncated stream.
     pub async fn finish(&mut self) -> io::Result<()> {
-        let Stream::Tls(both) = self else { return Ok(()) };
-        both.0.send_close_notify();
-        hand_out(both).await
+        let Stream::Tls(conn) = self else { return Ok(()) };
+        conn.0.send_close_notify();
+        flush_tls(conn).await
     }
 }
 
 /// Passes the next bytes from the socket to the session, and sends the session's output. Returns false at the end of the stream.
-async fn take_in(both: &mut (ServerConnection, TcpStream)) -> io::Result<bool> {
-    let mut cipher = vec![0; 16 << 10];
-    let count = both.1.read(&mut cipher).await?;
-    let mut rest = &cipher[..count];
-    // The session takes nothing after close_notify.
-    while !rest.is_empty() && both.0.read_tls(&mut rest)? > 0 {
-        if let Err(why) = both.0.process_new_packets() {
-            hand_out(both).await?; // Sends the alert.
-            return Err(io::Error::new(ErrorKind::InvalidData, tls::words(&why)));
+async fn read_tls(conn: &mut (ServerConnection, TcpStream)) -> io::Result<bool> {
+    let mut ciphertext = vec![0; 16 << 10];
+    let count = conn.1.read(&mut ciphertext).await?;
+    let mut rest = &ciphertext[..count];
+    // The session consumes no input after close_notify.
+    while !rest.is_empty() && conn.0.read_tls(&mut rest)? > 0 {
+        if let Err(error) = conn.0.process_new_packets() {
+            flush_tls(conn).await?; // Sends the alert.
+            return Err(io::Error::new(ErrorKind::InvalidData, tls::describe_error(&error)));
         }
     }
-    hand_out(both).await?;
+    flush_tls(conn).await?;
     Ok(count > 0)
 }
 
-async fn hand_out(both: &mut (ServerConnection, TcpStream)) -> io::Result<()> {
-    let mut cipher = Vec::new();
-    while both.0.wants_write() {
-        both.0.write_tls(&mut cipher)?;
+async fn flush_tls(conn: &mut (ServerConnection, TcpStream)) -> io::Result<()> {
+    let mut ciphertext = Vec::new();
+    while conn.0.wants_write() {
+        conn.0.write_tls(&mut ciphertext)?;
     }
-    if cipher.is_empty() { Ok(()) } else { both.1.write_all(&cipher).await }
+    if ciphertext.is_empty() { Ok(()) } else { conn.1.write_all(&ciphertext).await }
 }

@@ -11,48 +11,49 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use quorate_base::{Nanos, Right};
+use quorate_base::{Nanos, Permission};
 use quorate_doors::secret::matches;
 use ring::hmac;
 use serde_json::json;
 
-use super::answer::{Reply, Request};
+use super::http::{Reply, Request};
 use crate::serve::random_bytes;
 
 /// The name of the token's file in the data directory.
-pub const FILE: &str = "admin-token";
+pub const FILE_NAME: &str = "admin-token";
 
 /// The environment variable with a second token, which stays valid across restarts and can be the same for all nodes.
-pub const VARIABLE: &str = "QUORATE_ADMIN_TOKEN";
+pub const ENV_VAR: &str = "QUORATE_ADMIN_TOKEN";
 
-const NONCE_LASTS: Nanos = Nanos(30_000_000_000);
+const NONCE_TTL: Nanos = Nanos(30_000_000_000);
 
 pub fn from_environment() -> Option<String> {
-    std::env::var(VARIABLE).ok().filter(|token| !token.is_empty())
+    std::env::var(ENV_VAR).ok().filter(|token| !token.is_empty())
 }
 
-/// Reads the token for the admin port at this address. The server there has named the file and may be an impostor, so this returns
-/// nothing but a token that was made for that address.
-pub fn read(file: &Path, at: SocketAddr) -> Option<String> {
-    (file.ends_with(FILE) && file.is_file()).then_some(())?;
+/// Reads the token for `admin_address` from `file`. The path comes from the server, which may be an impostor, so this returns the
+/// content only if it is a token for that address.
+pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
+    (file.ends_with(FILE_NAME) && file.is_file()).then_some(())?;
     let mut token = String::new();
     std::fs::File::open(file).ok()?.take(128).read_to_string(&mut token).ok()?;
     let (secret, address) = token.split_once('@')?;
-    (secret.bytes().all(|byte| byte.is_ascii_hexdigit()) && address == at.to_string()).then_some(token)
+    (secret.bytes().all(|byte| byte.is_ascii_hexdigit()) && address == admin_address.to_string())
+        .then_some(token)
 }
 
 /// 128 random bits in hexadecimal.
-pub fn draw() -> String {
+pub fn generate() -> String {
     format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
 
 /// Returns the proof for a request such as `GET /log` to the address `dialled`. A token of the form `SECRET@ADDRESS` is for the node
 /// that listens at that address, which differs from the dialled one behind a tunnel.
-pub fn prove(token: &str, dialled: SocketAddr, nonce: u128, request: &str) -> String {
-    let named = token.rsplit_once('@').and_then(|(secret, at)| Some((secret, at.parse().ok()?)));
-    let (secret, at) = named.unwrap_or((token, dialled));
+pub fn prove(token: &str, dialled_addr: SocketAddr, nonce: u128, request: &str) -> String {
+    let with_addr = token.rsplit_once('@').and_then(|(secret, addr)| Some((secret, addr.parse().ok()?)));
+    let (secret, addr) = with_addr.unwrap_or((token, dialled_addr));
     let request = request.trim_end_matches('?');
-    format!("proof.{nonce}.{:032x}", mac(secret, &format!("proof {nonce} {at} {request}")))
+    format!("proof.{nonce}.{:032x}", mac(secret, &format!("proof {nonce} {addr} {request}")))
 }
 
 fn mac(secret: &str, text: &str) -> u128 {
@@ -63,24 +64,25 @@ fn mac(secret: &str, text: &str) -> u128 {
 pub struct Token {
     pub secret: String,
     file: PathBuf,
-    second: Option<String>,
-    admin: Option<SocketAddr>,
+    env_secret: Option<String>,
+    admin_addr: Option<SocketAddr>,
     /// The creation times of the nonces that valid proofs have used, until they expire.
-    used: RefCell<Vec<Nanos>>,
+    used_nonces: RefCell<Vec<Nanos>>,
 }
 
 impl Token {
-    /// Draws a token and writes its file. A node must start on a full disk, so a failure is only logged.
-    pub fn create(data: &Path, admin: Option<SocketAddr>) -> Token {
-        let secret = admin.map_or_else(draw, |at| format!("{}@{at}", draw()));
-        let file = data.canonicalize().unwrap_or_else(|_| data.into()).join(FILE);
-        if let Err(why) = overwrite(&file, &secret) {
+    /// Generates a token and writes its file. A write error is only logged, because a node must be able to start on a full disk.
+    pub fn create(data_dir: &Path, admin_addr: Option<SocketAddr>) -> Token {
+        let secret =
+            admin_addr.map_or_else(generate, |admin_address| format!("{}@{admin_address}", generate()));
+        let file = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into()).join(FILE_NAME);
+        if let Err(error) = overwrite(&file, &secret) {
             tracing::warn!(
-                "cannot write {}: {why}; commands that need this token fail until you correct that and restart the node",
+                "cannot write {}: {error}; commands that need this token fail until you correct that and restart the node",
                 file.display()
             );
         }
-        Token { secret, file, second: from_environment(), admin, used: RefCell::default() }
+        Token { secret, file, env_secret: from_environment(), admin_addr, used_nonces: RefCell::default() }
     }
 
     /// Whether the request has a token, or a proof of one.
@@ -89,22 +91,23 @@ impl Token {
     }
 
     fn secrets(&self) -> impl Iterator<Item = &String> {
-        self.second.iter().chain([&self.secret])
+        self.env_secret.iter().chain([&self.secret])
     }
 
     fn accepts_proof(&self, now: Nanos, request: &Request) -> bool {
         let Request { method, path, query, token, .. } = request;
         let nonce = token.split('.').nth(1).and_then(|nonce| nonce.parse::<u128>().ok());
-        let (Some(nonce), Some(at)) = (nonce, self.admin) else { return false };
-        let (created, line) = (Nanos(nonce as u64), format!("{method} {path}?{query}"));
-        let is_fresh = |created: &Nanos| now.since(*created) < NONCE_LASTS;
-        let mut used = self.used.borrow_mut();
-        used.retain(is_fresh);
-        let is_valid =
-            self.secrets().any(|secret| matches(&prove(secret, at, self.nonce(created), &line), token))
-                && is_fresh(&created)
-                && !used.contains(&created);
-        used.extend(is_valid.then_some(created));
+        let (Some(nonce), Some(addr)) = (nonce, self.admin_addr) else { return false };
+        let (created_at, request_line) = (Nanos(nonce as u64), format!("{method} {path}?{query}"));
+        let is_fresh = |created_at: &Nanos| now.since(*created_at) < NONCE_TTL;
+        let mut used_nonces = self.used_nonces.borrow_mut();
+        used_nonces.retain(is_fresh);
+        let is_valid = self
+            .secrets()
+            .any(|secret| matches(&prove(secret, addr, self.nonce(created_at), &request_line), token))
+            && is_fresh(&created_at)
+            && !used_nonces.contains(&created_at);
+        used_nonces.extend(is_valid.then_some(created_at));
         is_valid
     }
 
@@ -113,14 +116,15 @@ impl Token {
         mac(&self.secret, &format!("nonce {}", now.0)) << 64 | u128::from(now.0)
     }
 
-    /// The response to a client without the token. Commands read the file that it names, and repeat their request.
-    pub(super) fn challenge(&self, now: Nanos, right: Right) -> Reply {
+    /// Builds the response for a client without the token. It contains the token file's path, so that the CLI can read the file
+    /// and retry.
+    pub(super) fn challenge(&self, now: Nanos, permission: Permission) -> Reply {
         let file = self.file.display().to_string();
-        let why = format!(
-            "the right to {right} needs the token in {file}; run commands as a user who can read that file, open the dashboard \
+        let error = format!(
+            "the right to {permission} needs the token in {file}; run commands as a user who can read that file, open the dashboard \
              at /#token=TOKEN, or send the header `Authorization: Bearer TOKEN`"
         );
-        Reply::json(403, json!({ "error": why, "token_file": file, "nonce": self.nonce(now).to_string() }))
+        Reply::json(403, json!({ "error": error, "token_file": file, "nonce": self.nonce(now).to_string() }))
     }
 }
 
@@ -137,35 +141,49 @@ mod tests {
 
     fn request(target: &str, token: &str) -> Request {
         let text = format!("GET {target} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
-        crate::admin::answer::parse(text.as_bytes(), 1024).ok().flatten().unwrap().0
+        crate::admin::http::parse(text.as_bytes(), 1024).ok().flatten().unwrap().0
     }
 
     #[test]
     fn a_token_is_valid_for_one_address_and_one_start() {
         let dir = tempfile::tempdir().unwrap();
-        let [own, other] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let [old, new] = [other, own].map(|at| Token::create(dir.path(), Some(at)));
-        assert!(new.accepts(Nanos(1), &request("/log", &read(&new.file, own).unwrap())));
-        assert_eq!(read(&new.file, other), None);
-        assert!([&old.secret, ""].iter().all(|token| !new.accepts(Nanos(1), &request("/log", token))));
+        let [address, other_address] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let [old_token, new_token] =
+            [other_address, address].map(|admin_address| Token::create(dir.path(), Some(admin_address)));
+        assert!(new_token.accepts(Nanos(1), &request("/log", &read(&new_token.file, address).unwrap())));
+        assert_eq!(read(&new_token.file, other_address), None);
+        assert!(
+            [&old_token.secret, ""].iter().all(|token| !new_token.accepts(Nanos(1), &request("/log", token)))
+        );
     }
 
     #[test]
     fn a_proof_is_valid_for_one_request_to_one_node() {
         let dir = tempfile::tempdir().unwrap();
-        let [own, other] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let [earlier, node] = [(); 2]
-            .map(|()| Token { second: Some("lasting".into()), ..Token::create(dir.path(), Some(own)) });
+        let [own_addr, other_addr] = [7470, 17470].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let [previous_boot, node] = [(); 2].map(|()| Token {
+            env_secret: Some("lasting".into()),
+            ..Token::create(dir.path(), Some(own_addr))
+        });
         let now = Nanos(5);
         let proof = |token, dialled, nonce| request("/log?a", &prove(token, dialled, nonce, "GET /log?a"));
-        let valid = proof("lasting", own, node.nonce(now));
-        assert!(!node.accepts(now, &proof("wrong", own, node.nonce(now))));
-        assert!(!node.accepts(now, &proof("lasting", other, node.nonce(now))), "relayed from another port");
-        assert!(!node.accepts(now, &proof("lasting", own, earlier.nonce(now))), "collected before the start");
-        assert!(!node.accepts(now, &request("/snapshot?a", &valid.token)), "another request");
-        assert!(!node.accepts(now.plus(NONCE_LASTS), &valid), "expired");
-        assert!(node.accepts(now, &valid));
-        assert!(!node.accepts(now, &valid), "replayed");
-        assert!(node.accepts(now, &proof("lasting@127.0.0.1:7470", other, node.nonce(Nanos(4)))), "a tunnel");
+        let valid_request = proof("lasting", own_addr, node.nonce(now));
+        assert!(!node.accepts(now, &proof("wrong", own_addr, node.nonce(now))));
+        assert!(
+            !node.accepts(now, &proof("lasting", other_addr, node.nonce(now))),
+            "relayed from another port"
+        );
+        assert!(
+            !node.accepts(now, &proof("lasting", own_addr, previous_boot.nonce(now))),
+            "collected before the start"
+        );
+        assert!(!node.accepts(now, &request("/snapshot?a", &valid_request.token)), "another request");
+        assert!(!node.accepts(now.plus(NONCE_TTL), &valid_request), "expired");
+        assert!(node.accepts(now, &valid_request));
+        assert!(!node.accepts(now, &valid_request), "replayed");
+        assert!(
+            node.accepts(now, &proof("lasting@127.0.0.1:7470", other_addr, node.nonce(Nanos(4)))),
+            "a tunnel"
+        );
     }
 }

@@ -1,40 +1,40 @@
-//! Traces of individual writes at all members, which show where slow writes have waited.
+//! Collects per-batch traces from all members, which show where slow writes spent their time.
 //!
-//! Requests over HTTP and between nodes select batches with one of these words: `slowest` (of the last hour), `last`, `minute-N`
-//! (counted from 1970) or `batches-N-M`.
+//! HTTP and peer requests choose batches with one of these selectors: `slowest` (of the last hour), `last`, `minute-N` (counted
+//! from the Unix epoch) or `batches-N-M`.
 
 use quorate_base::{Index, Nanos};
-use quorate_observe::{Step, Trace, Wanted};
-use quorate_pipeline::parcel::{Answer, Ask};
+use quorate_observe::{Step, Trace, TraceQuery};
+use quorate_pipeline::message::{AdminRequest, AdminResponse};
 use serde_json::{Value, json};
 
 use super::Backend;
-use super::others::PATIENCE;
+use super::peer_client::PEER_TIMEOUT;
 
-/// The maximum number of batches in one answer.
-const SHOWN: usize = 10;
+/// The maximum number of batches in one response.
+const BATCHES_MAX: usize = 10;
 
-fn wanted(word: &str) -> Option<Wanted> {
-    let (kind, numbers) = word.split_once('-').unwrap_or((word, ""));
+fn parse_selector(selector: &str) -> Option<TraceQuery> {
+    let (kind, numbers) = selector.split_once('-').unwrap_or((selector, ""));
     match (kind, numbers) {
-        ("slowest", "") => Some(Wanted::Slowest),
-        ("last", "") => Some(Wanted::Last),
-        ("minute", number) => Some(Wanted::Minute(number.parse().ok()?)),
+        ("slowest", "") => Some(TraceQuery::Slowest),
+        ("last", "") => Some(TraceQuery::Recent),
+        ("minute", number) => Some(TraceQuery::Minute(number.parse().ok()?)),
         ("batches", numbers) => {
-            let all = numbers.split('-').map(|number| number.parse().ok().map(Index));
-            Some(Wanted::Batches(all.collect::<Option<_>>()?))
+            let indexes = numbers.split('-').map(|number| number.parse().ok().map(Index));
+            Some(TraceQuery::Batches(indexes.collect::<Option<_>>()?))
         }
         _ => None,
     }
 }
 
-fn seconds(span: Nanos) -> f64 {
-    span.0 as f64 / 1e9
+fn seconds(duration: Nanos) -> f64 {
+    duration.0 as f64 / 1e9
 }
 
-fn shown(node: u8, batch: &Trace) -> Value {
-    let (step, took) = batch.longest();
-    let (step, by) = match step {
+fn trace_json(node: u8, batch: &Trace) -> Value {
+    let (step, elapsed) = batch.longest_step();
+    let (step, slowest_node) = match step {
         Step::Queue => ("queue", node),
         Step::Disk => ("disk", node),
         Step::Follower(id) => ("follower", id.0),
@@ -43,78 +43,82 @@ fn shown(node: u8, batch: &Trace) -> Value {
     };
     json!({
         "node": node,
-        "leads": batch.leads,
+        "leads": batch.is_leader,
         "batch": batch.index.0,
         "epoch": batch.epoch.0,
         "at_ms": batch.wall_ms,
         "commands": batch.commands,
         "bytes": batch.bytes,
-        "waited": seconds(batch.waited),
-        "disk": batch.durable.map(seconds),
-        "followers": batch.followers().map(|(id, took)| (id.0, seconds(took))).collect::<Vec<_>>(),
-        "decided": batch.decided.map(seconds),
-        "applied": batch.applied.map(seconds),
-        "whole": seconds(batch.whole()),
-        "longest": { "step": step, "node": by, "took": seconds(took) },
+        "waited": seconds(batch.queue_time),
+        "disk": batch.durable_after.map(seconds),
+        "followers": batch.follower_acks().map(|(id, elapsed)| (id.0, seconds(elapsed))).collect::<Vec<_>>(),
+        "decided": batch.committed_after.map(seconds),
+        "applied": batch.applied_after.map(seconds),
+        "whole": seconds(batch.total_time()),
+        "longest": { "step": step, "node": slowest_node, "took": seconds(elapsed) },
     })
 }
 
 impl Backend {
-    /// The traces of this node alone.
-    pub async fn own_traces(&self, word: &str) -> Result<Value, String> {
-        let wanted = wanted(word).ok_or_else(|| {
-            format!("{word:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")
+    /// Returns this node's traces for `selector`.
+    pub async fn local_traces(&self, selector: &str) -> Result<Value, String> {
+        let query = parse_selector(selector).ok_or_else(|| {
+            format!("{selector:?} is not a selection of batches; use slowest, last, minute-N or batches-N-M")
         })?;
-        let node = self.questions.cached_status().await?.node.0;
-        match self.questions.ask(Ask::Traces(wanted)).await? {
-            Answer::Traces(traces) => {
-                Ok(json!({ "traces": traces.iter().map(|batch| shown(node, batch)).collect::<Vec<_>>() }))
-            }
+        let node = self.node_client.cached_status().await?.node.0;
+        match self.node_client.call(AdminRequest::Traces(query)).await? {
+            AdminResponse::Traces(traces) => Ok(
+                json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }),
+            ),
             other => Err(format!("expected traces, received {other:?}")),
         }
     }
 
     /// Returns the leader's trace of each selected batch, joined with the other members' traces of that batch.
-    pub async fn traces(&self, word: &str) -> Result<Value, String> {
-        let found = self.ask_traces(word).await?;
-        let batches = led(found, word == "last");
+    pub async fn traces(&self, selector: &str) -> Result<Value, String> {
+        let traces = self.collect_traces(selector).await?;
+        let batches = leader_traces(traces, selector == "last");
         let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();
-        let seen = match indexes.is_empty() {
+        let member_traces = match indexes.is_empty() {
             true => Vec::new(),
-            false => self.ask_traces(&format!("batches-{}", indexes.join("-"))).await?,
+            false => self.collect_traces(&format!("batches-{}", indexes.join("-"))).await?,
         };
-        Ok(json!({ "batches": joined(batches, &seen) }))
+        Ok(json!({ "batches": join_member_traces(batches, &member_traces) }))
     }
 
-    async fn ask_traces(&self, word: &str) -> Result<Vec<Value>, String> {
-        let status = self.questions.cached_status().await?;
-        let others = status.others();
-        let own = self.own_traces(word).await?;
-        let mut said = self.others.ask(&others, &format!("trace {word}"), PATIENCE).await;
-        said.push(Ok(own));
-        let all = said.into_iter().filter_map(Result::ok);
-        Ok(all.flat_map(|mut said| said["traces"].as_array_mut().map(std::mem::take)).flatten().collect())
+    async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, String> {
+        let status = self.node_client.cached_status().await?;
+        let peers = status.other_members();
+        let local = self.local_traces(selector).await?;
+        let mut results =
+            self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
+        results.push(Ok(local));
+        let responses = results.into_iter().filter_map(Result::ok);
+        Ok(responses
+            .flat_map(|mut results| results["traces"].as_array_mut().map(std::mem::take))
+            .flatten()
+            .collect())
     }
 }
 
-/// Only the leaders' traces: the slowest first, or the newest.
-fn led(mut found: Vec<Value>, newest: bool) -> Vec<Value> {
-    found.retain(|batch| batch["leads"] == true);
-    let by = if newest { "batch" } else { "whole" };
-    let order = |batch: &Value| batch[by].as_f64().unwrap_or(0.0);
-    found.sort_by(|a, b| order(b).total_cmp(&order(a)));
-    found.truncate(SHOWN);
-    found
+/// Keeps the traces that a leader recorded, up to `BATCHES_MAX`. Sorts the slowest first, unless `newest_first` is set.
+fn leader_traces(mut traces: Vec<Value>, newest_first: bool) -> Vec<Value> {
+    traces.retain(|batch| batch["leads"] == true);
+    let sort_field = if newest_first { "batch" } else { "whole" };
+    let sort_key = |batch: &Value| batch[sort_field].as_f64().unwrap_or(0.0);
+    traces.sort_by(|a, b| sort_key(b).total_cmp(&sort_key(a)));
+    traces.truncate(BATCHES_MAX);
+    traces
 }
 
-fn joined(mut batches: Vec<Value>, seen: &[Value]) -> Vec<Value> {
+fn join_member_traces(mut batches: Vec<Value>, member_traces: &[Value]) -> Vec<Value> {
     for batch in &mut batches {
-        let same = |other: &&Value| {
-            let of_it = ["batch", "epoch"].iter().all(|key| other[key] == batch[key]);
-            of_it && other["node"] != batch["node"]
+        let is_peer_trace = |other: &&Value| {
+            let is_same_batch = ["batch", "epoch"].iter().all(|key| other[key] == batch[key]);
+            is_same_batch && other["node"] != batch["node"]
         };
-        let others: Vec<Value> = seen.iter().filter(same).cloned().collect();
-        batch["members"] = others.into();
+        let peer_traces: Vec<Value> = member_traces.iter().filter(is_peer_trace).cloned().collect();
+        batch["members"] = peer_traces.into();
     }
     batches
 }
@@ -125,28 +129,40 @@ mod tests {
 
     #[test]
     fn batch_selectors_are_parsed() {
-        assert_eq!(wanted("slowest"), Some(Wanted::Slowest));
-        assert_eq!(wanted("minute-29000000"), Some(Wanted::Minute(29_000_000)));
-        assert_eq!(wanted("batches-7-9"), Some(Wanted::Batches(vec![Index(7), Index(9)])));
+        assert_eq!(parse_selector("slowest"), Some(TraceQuery::Slowest));
+        assert_eq!(parse_selector("minute-29000000"), Some(TraceQuery::Minute(29_000_000)));
+        assert_eq!(parse_selector("batches-7-9"), Some(TraceQuery::Batches(vec![Index(7), Index(9)])));
         assert_eq!(
-            [wanted("minute-"), wanted("slowest-1"), wanted("batches-7-"), wanted("all")],
+            [
+                parse_selector("minute-"),
+                parse_selector("slowest-1"),
+                parse_selector("batches-7-"),
+                parse_selector("all")
+            ],
             [const { None }; 4]
         );
     }
 
     #[test]
     fn the_trace_of_the_leader_comes_first_followed_by_the_others() {
-        let seen = |node: u8, index: u64, leads: bool, ms: u64| {
+        let trace = |node: u8, index: u64, leads: bool, ms: u64| {
             let applied = Some(Nanos::from_millis(ms));
-            shown(node, &Trace { index: Index(index), leads, applied, ..Trace::default() })
+            trace_json(
+                node,
+                &Trace { index: Index(index), is_leader: leads, applied_after: applied, ..Trace::default() },
+            )
         };
-        let found =
-            vec![seen(1, 7, true, 5), seen(2, 7, false, 90), seen(1, 8, true, 40), seen(3, 9, true, 1)];
-        let batches = led(found.clone(), false);
-        let indexes =
-            |all: &[Value]| all.iter().map(|one| one["batch"].as_u64().unwrap()).collect::<Vec<_>>();
-        assert_eq!((indexes(&batches), indexes(&led(found.clone(), true))), (vec![8, 7, 9], vec![9, 8, 7]));
-        let joined = joined(batches, &found);
+        let traces =
+            vec![trace(1, 7, true, 5), trace(2, 7, false, 90), trace(1, 8, true, 40), trace(3, 9, true, 1)];
+        let batches = leader_traces(traces.clone(), false);
+        let indexes = |traces: &[Value]| {
+            traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            (indexes(&batches), indexes(&leader_traces(traces.clone(), true))),
+            (vec![8, 7, 9], vec![9, 8, 7])
+        );
+        let joined = join_member_traces(batches, &traces);
         assert_eq!(joined[1]["members"][0]["whole"], 0.09);
         assert_eq!(joined[0]["members"], json!([]));
         assert_eq!(joined[0]["longest"], json!({ "step": "apply", "node": 1, "took": 0.04 }));

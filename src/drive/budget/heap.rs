@@ -1,7 +1,7 @@
-//! The allocator of the server: glibc's, with a count of the bytes in use.
+//! The server's allocator, which wraps glibc's allocator and counts the bytes in use.
 //!
-//! When memory is short, glibc maps each large allocation separately, and each of its pages then costs a fault. So a few freed
-//! ones are kept for reuse.
+//! When memory is short, the heap enters *compact mode*, in which glibc maps each large allocation separately. Every page of a
+//! new mapping costs a page fault, so a few freed blocks are cached for reuse.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -9,21 +9,21 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// An event loop adds its count to the total when it has changed by this much.
-const BATCH: i64 = 32 << 10;
-/// Allocations from this size on are *large*: batches, strips, blocks of the history.
-const LARGE: usize = 32 << 10;
-/// The limits on the size of a spare, and on their number.
-const SPARE_MAX: usize = 1 << 20;
-const SPARES_MAX: usize = 128;
+const FLUSH_BYTES: i64 = 32 << 10;
+/// The minimum size of a *large* allocation, such as a batch, an extent or a history block.
+const LARGE_ALLOC_BYTES: usize = 32 << 10;
+/// The limits on the size and the number of cached blocks.
+const CACHED_SIZE_MAX: usize = 1 << 20;
+const CACHED_BLOCKS_MAX: usize = 128;
 
-/// The bytes of small allocations, and of large ones with the spares.
+/// The bytes of small allocations (index 0), and of large allocations including cached blocks (index 1).
 static ALLOCATED: [AtomicI64; 2] = [const { AtomicI64::new(0) }; 2];
-/// The most that large allocations have taken lately.
+/// The recent peak of the bytes in large allocations.
 static LARGE_PEAK: AtomicI64 = AtomicI64::new(0);
-/// When the allocations first exceed this, the heap is told to stay compact.
-static COMPACT_FROM: AtomicI64 = AtomicI64::new(i64::MAX);
+/// The number of allocated bytes above which the heap enters compact mode.
+static COMPACT_THRESHOLD: AtomicI64 = AtomicI64::new(i64::MAX);
 static IS_COMPACT: AtomicBool = AtomicBool::new(false);
-static SPARES: Mutex<Spares> = Mutex::new(Spares::new(0));
+static BLOCK_CACHE: Mutex<BlockCache> = Mutex::new(BlockCache::new(0));
 
 thread_local! {
     static UNCOUNTED: Cell<i64> = const { Cell::new(0) };
@@ -33,97 +33,98 @@ thread_local! {
 /// Lets this thread update the shared count in batches. A thread's last batch is lost when it exits, so only threads that run as
 /// long as the process may call this.
 pub fn count_in_batches() {
-    UNCOUNTED_MAX.set(BATCH);
+    UNCOUNTED_MAX.set(FLUSH_BYTES);
 }
 
-/// Freed blocks, the oldest first, each as its address and its usable size.
-struct Spares {
-    blocks: [(usize, usize); SPARES_MAX],
+/// A cache of freed blocks as (address, usable size) pairs, oldest first.
+struct BlockCache {
+    blocks: [(usize, usize); CACHED_BLOCKS_MAX],
     count: usize,
     bytes: usize,
     bytes_max: usize,
 }
 
-impl Spares {
-    const fn new(bytes_max: usize) -> Spares {
-        Spares { blocks: [(0, 0); SPARES_MAX], count: 0, bytes: 0, bytes_max }
+impl BlockCache {
+    const fn new(bytes_max: usize) -> BlockCache {
+        BlockCache { blocks: [(0, 0); CACHED_BLOCKS_MAX], count: 0, bytes: 0, bytes_max }
     }
 
-    fn remove(&mut self, nth: usize) -> usize {
-        let (address, size) = self.blocks[nth];
-        self.blocks.copy_within(nth + 1..self.count, nth);
+    fn remove(&mut self, index: usize) -> usize {
+        let (address, size) = self.blocks[index];
+        self.blocks.copy_within(index + 1..self.count, index);
         (self.count, self.bytes) = (self.count - 1, self.bytes - size);
         address
     }
 
-    /// The newest block that suits the layout, and wastes less than half of its size.
+    /// Takes the most recently freed block that fits `layout` and is less than 1.5 times its size.
     fn take(&mut self, layout: Layout) -> Option<usize> {
-        let suits = |(address, size): &(usize, usize)| {
+        let fits = |(address, size): &(usize, usize)| {
             (layout.size()..layout.size() / 2 * 3).contains(size) && address.is_multiple_of(layout.align())
         };
-        self.blocks[..self.count].iter().rposition(suits).map(|nth| self.remove(nth))
+        self.blocks[..self.count].iter().rposition(fits).map(|index| self.remove(index))
     }
 
-    /// Keeps a block, and passes those that exceed the limits to `free`.
+    /// Caches a block. Evicts the oldest blocks through `free` while the cache exceeds its limits.
     fn put(&mut self, address: usize, size: usize, mut free: impl FnMut(usize)) {
         self.blocks[self.count] = (address, size);
         (self.count, self.bytes) = (self.count + 1, self.bytes + size);
-        while self.count == SPARES_MAX || self.bytes > self.bytes_max {
+        while self.count == CACHED_BLOCKS_MAX || self.bytes > self.bytes_max {
             free(self.remove(0));
         }
     }
 }
 
-fn spares() -> MutexGuard<'static, Spares> {
-    SPARES.lock().unwrap_or_else(PoisonError::into_inner)
+fn block_cache() -> MutexGuard<'static, BlockCache> {
+    BLOCK_CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[inline]
-fn is_reused(size: usize) -> bool {
-    (LARGE..=SPARE_MAX).contains(&size) && IS_COMPACT.load(Ordering::Relaxed)
+fn is_cacheable(size: usize) -> bool {
+    (LARGE_ALLOC_BYTES..=CACHED_SIZE_MAX).contains(&size) && IS_COMPACT.load(Ordering::Relaxed)
 }
 
-/// Counts the chunk that glibc uses for an allocation of this size. `sign` is 1 or -1.
+/// Accounts for the glibc chunk of an allocation of `size` bytes. `sign` is 1 for an allocation and -1 for a deallocation.
 ///
 /// # Safety
-/// `at` is null, or a live allocation of glibc.
+/// `ptr` must be null or a live glibc allocation.
 #[inline]
-unsafe fn count(sign: i64, at: *mut u8, size: usize) {
-    if size >= LARGE {
-        // SAFETY: see above.
-        let bytes = unsafe { libc::malloc_usable_size(at.cast()) };
+unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
+    if size >= LARGE_ALLOC_BYTES {
+        // SAFETY: the caller guarantees that `ptr` is null or a live glibc allocation.
+        let bytes = unsafe { libc::malloc_usable_size(ptr.cast()) };
         ALLOCATED[1].fetch_add(sign * bytes as i64, Ordering::Relaxed);
         return;
     }
-    let mut sum = UNCOUNTED.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
-    if sum.abs() >= UNCOUNTED_MAX.get() {
-        ALLOCATED[0].fetch_add(std::mem::take(&mut sum), Ordering::Relaxed);
+    // A glibc chunk has an 8-byte header, is a multiple of 16 bytes, and has at least 32 bytes.
+    let mut pending = UNCOUNTED.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
+    if pending.abs() >= UNCOUNTED_MAX.get() {
+        ALLOCATED[0].fetch_add(std::mem::take(&mut pending), Ordering::Relaxed);
     }
-    UNCOUNTED.set(sum);
+    UNCOUNTED.set(pending);
 }
 
 /// The system's allocator, with a count of the bytes in use.
-pub struct Counting;
+pub struct CountingAllocator;
 
-// SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without knowing its layout. A spare is
-// a block that its owner has given up. It is handed out once, and only for a layout whose size and alignment it meets. Nothing
+// SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without knowing its layout. A cached
+// block has been freed by its owner. It is handed out once, and only for a layout whose size and alignment it satisfies. Nothing
 // here allocates or panics.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, mut layout: Layout) -> *mut u8 {
-        if is_reused(layout.size()) {
-            if let Some(address) = spares().take(layout) {
+        if is_cacheable(layout.size()) {
+            if let Some(address) = block_cache().take(layout) {
                 return std::ptr::with_exposed_provenance_mut(address);
             }
-            // With fewer distinct sizes, more requests find a spare.
+            // Round up to a size class, so that more requests hit the cache.
             let size = layout.size().next_multiple_of(layout.size().next_power_of_two() / 8);
             layout = Layout::from_size_align(size, layout.align()).unwrap_or(layout);
         }
         // SAFETY: the size is not zero, and the block is new.
         unsafe {
-            let at = System.alloc(layout);
-            count(1, at, layout.size());
-            at
+            let ptr = System.alloc(layout);
+            record_allocation(1, ptr, layout.size());
+            ptr
         }
     }
 
@@ -131,86 +132,87 @@ unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as in `alloc`.
         unsafe {
-            let at = System.alloc_zeroed(layout);
-            count(1, at, layout.size());
-            at
+            let ptr = System.alloc_zeroed(layout);
+            record_allocation(1, ptr, layout.size());
+            ptr
         }
     }
 
     #[inline]
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: the caller owns `at`, and the list owns each spare until it removes it.
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
+        // SAFETY: the caller owns `ptr`, and the cache owns each of its blocks until it evicts that block.
         unsafe {
-            let free = |at: *mut u8| {
-                count(-1, at, layout.size());
-                libc::free(at.cast());
+            let free = |ptr: *mut u8| {
+                record_allocation(-1, ptr, layout.size());
+                libc::free(ptr.cast());
             };
-            if is_reused(layout.size()) {
-                let size = libc::malloc_usable_size(at.cast());
-                spares().put(at.expose_provenance(), size, |old| {
-                    free(std::ptr::with_exposed_provenance_mut(old))
+            if is_cacheable(layout.size()) {
+                let size = libc::malloc_usable_size(ptr.cast());
+                block_cache().put(ptr.expose_provenance(), size, |evicted| {
+                    free(std::ptr::with_exposed_provenance_mut(evicted))
                 });
             } else {
-                free(at);
+                free(ptr);
             }
         }
     }
 
     #[inline]
-    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller owns `at`, and guarantees that the new size is valid for its alignment.
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: the caller owns `ptr`, and guarantees that the new size is valid for its alignment.
         unsafe {
-            if is_reused(size) {
-                let new = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
-                if !new.is_null() {
-                    new.copy_from_nonoverlapping(at, size.min(layout.size()));
-                    self.dealloc(at, layout);
+            if is_cacheable(size) {
+                let new_ptr = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                if !new_ptr.is_null() {
+                    new_ptr.copy_from_nonoverlapping(ptr, size.min(layout.size()));
+                    self.dealloc(ptr, layout);
                 }
-                return new;
+                return new_ptr;
             }
-            count(-1, at, layout.size());
-            let new = System.realloc(at, layout, size);
-            if new.is_null() {
-                count(1, at, layout.size())
+            record_allocation(-1, ptr, layout.size());
+            let new_ptr = System.realloc(ptr, layout, size);
+            if new_ptr.is_null() {
+                record_allocation(1, ptr, layout.size())
             } else {
-                count(1, new, size)
+                record_allocation(1, new_ptr, size)
             }
-            new
+            new_ptr
         }
     }
 }
 
-/// From `compact_from` allocated bytes on, the heap stays compact, and keeps up to `spare_bytes` for reuse.
-pub fn plan(compact_from: u64, spare_bytes: u64) {
-    spares().bytes_max = usize::try_from(spare_bytes).unwrap_or(usize::MAX);
-    COMPACT_FROM.store(i64::try_from(compact_from).unwrap_or(i64::MAX), Ordering::Relaxed);
+/// Sets the number of allocated bytes at which compact mode starts, and the capacity of the block cache.
+pub fn configure(compact_threshold: u64, cache_bytes: u64) {
+    block_cache().bytes_max = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
+    COMPACT_THRESHOLD.store(i64::try_from(compact_threshold).unwrap_or(i64::MAX), Ordering::Relaxed);
 }
 
-/// The bytes that this process has allocated; 0 unless `Counting` is its allocator. Large allocations count with their recent
-/// peak. Otherwise leaves would take their room in between, and the heap does not shrink when those are evicted again.
+/// Returns the bytes that this process has allocated, or 0 unless `CountingAllocator` is the global allocator. Large allocations
+/// count at their recent peak. Otherwise leaves would fill the budget between two peaks, and evicting them does not shrink the
+/// heap.
 pub fn allocated() -> u64 {
     let [small, large] = ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
     let peak = LARGE_PEAK.load(Ordering::Relaxed);
     if large > peak {
         LARGE_PEAK.store(large, Ordering::Relaxed);
     }
-    if small + large > COMPACT_FROM.load(Ordering::Relaxed) {
-        COMPACT_FROM.store(i64::MAX, Ordering::Relaxed);
-        stay_compact();
+    if small + large > COMPACT_THRESHOLD.load(Ordering::Relaxed) {
+        COMPACT_THRESHOLD.store(i64::MAX, Ordering::Relaxed);
+        enable_compact_mode();
     }
     (small + large.max(peak)).max(0) as u64
 }
 
-/// Lets the peak of the large allocations fade. Call this every few seconds.
-pub fn age() {
+/// Decays the recorded peak of large allocations. Call this every few seconds.
+pub fn decay_peak() {
     LARGE_PEAK.fetch_sub(LARGE_PEAK.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
 }
 
-/// Evicted leaves leave small holes, and each large allocation that fits in none would make the heap grow for good. From now on
-/// such allocations are mapped separately. That costs page faults, so a node with memory to spare does not do it.
-fn stay_compact() {
+/// Makes glibc map large allocations separately. Evicted leaves leave small holes, so a large allocation that fits in none would
+/// grow the heap permanently. Separate mappings cost page faults, so this mode starts only when memory is short.
+fn enable_compact_mode() {
     IS_COMPACT.store(true, Ordering::Relaxed);
-    for (option, value) in [(libc::M_MMAP_THRESHOLD, LARGE as i32), (libc::M_TOP_PAD, 2 << 20)] {
+    for (option, value) in [(libc::M_MMAP_THRESHOLD, LARGE_ALLOC_BYTES as i32), (libc::M_TOP_PAD, 2 << 20)] {
         // SAFETY: glibc sets the option while it holds the lock of the heap, and both values are valid at any time.
         unsafe { libc::mallopt(option, value) };
     }
@@ -221,22 +223,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spare_must_suit_the_size_and_the_alignment_and_the_oldest_go_first() {
-        let (mut spares, mut freed) = (Spares::new(300), Vec::new());
+    fn the_cache_matches_size_and_alignment_and_evicts_the_oldest_block() {
+        let (mut cache, mut freed) = (BlockCache::new(300), Vec::new());
         for (address, size) in [(0x1000, 100), (0x2000, 100), (0x3010, 100), (0x4000, 50)] {
-            spares.put(address, size, |old| freed.push(old));
+            cache.put(address, size, |evicted| freed.push(evicted));
         }
         assert_eq!(freed, [0x1000]);
-        let mut take = |size, align| spares.take(Layout::from_size_align(size, align).unwrap());
+        let mut take = |size, align| cache.take(Layout::from_size_align(size, align).unwrap());
         assert_eq!([take(101, 8), take(60, 8)], [None, None]);
         assert_eq!([take(90, 4096), take(90, 4096), take(90, 8)], [Some(0x2000), None, Some(0x3010)]);
-        assert_eq!(spares.bytes, 50);
+        assert_eq!(cache.bytes, 50);
     }
 
-    /// The allocator of this test is not `Counting`, so nothing else touches the counts.
+    /// The test binary does not use `CountingAllocator` globally, so only this test changes the counters.
     #[test]
     fn blocks_keep_their_bytes_and_their_count_through_reuse() {
-        plan(0, 4 << 20);
+        configure(0, 4 << 20);
         IS_COMPACT.store(true, Ordering::Relaxed);
         let (mut rng, mut live) = (quorate_base::Rng::new(1), Vec::<(*mut u8, Layout, u8)>::new());
         for round in 0..3000 {
@@ -245,33 +247,34 @@ mod tests {
             unsafe {
                 if live.len() < 20 {
                     let layout = Layout::from_size_align(size, [8, 4096][round % 2]).unwrap();
-                    let at = Counting.alloc(layout);
-                    assert!(at.addr().is_multiple_of(layout.align()));
-                    at.write_bytes(round as u8, size);
-                    live.push((at, layout, round as u8));
+                    let ptr = CountingAllocator.alloc(layout);
+                    assert!(ptr.addr().is_multiple_of(layout.align()));
+                    ptr.write_bytes(round as u8, size);
+                    live.push((ptr, layout, round as u8));
                     continue;
                 }
-                let (at, layout, byte) = live.swap_remove(rng.below(20) as usize);
-                let at = Counting.realloc(at, layout, size);
-                let kept = std::slice::from_raw_parts(at, size.min(layout.size()));
-                assert!(kept.iter().rev().step_by(61).all(|found| *found == byte));
-                Counting.dealloc(at, Layout::from_size_align(size, layout.align()).unwrap());
+                let (ptr, layout, byte) = live.swap_remove(rng.below(20) as usize);
+                let ptr = CountingAllocator.realloc(ptr, layout, size);
+                let preserved = std::slice::from_raw_parts(ptr, size.min(layout.size()));
+                assert!(preserved.iter().rev().step_by(61).all(|actual| *actual == byte));
+                CountingAllocator.dealloc(ptr, Layout::from_size_align(size, layout.align()).unwrap());
             }
         }
-        // SAFETY: see above.
-        live.into_iter().for_each(|(at, layout, _)| unsafe { Counting.dealloc(at, layout) });
-        assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), spares().bytes as i64);
+        // SAFETY: each remaining block is freed once, with its own layout.
+        live.into_iter().for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
+        assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), block_cache().bytes as i64);
 
         // A short-lived thread frees what this thread has allocated.
         let layout = Layout::new::<[u8; 30_000]>();
         for _ in 0..10 {
             // SAFETY: the size is not zero.
-            let address = unsafe { Counting.alloc(layout) }.expose_provenance();
+            let address = unsafe { CountingAllocator.alloc(layout) }.expose_provenance();
             // SAFETY: the block has this layout, and is freed once.
-            let free =
-                move || unsafe { Counting.dealloc(std::ptr::with_exposed_provenance_mut(address), layout) };
+            let free = move || unsafe {
+                CountingAllocator.dealloc(std::ptr::with_exposed_provenance_mut(address), layout)
+            };
             std::thread::spawn(free).join().unwrap();
         }
-        assert!(ALLOCATED[0].load(Ordering::Relaxed).abs() < BATCH, "the count drifts");
+        assert!(ALLOCATED[0].load(Ordering::Relaxed).abs() < FLUSH_BYTES, "the count drifts");
     }
 }

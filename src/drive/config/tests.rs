@@ -1,12 +1,12 @@
 //! Valid and invalid configurations, and their errors.
 
 use clap::FromArgMatches;
-use quorate_doors::{etcd::History, zk};
-use quorate_realms::kv::ops::{Allowance, Keep};
+use quorate_doors::{etcd::HistoryRetention, zk};
+use quorate_realms::kv::ops::{Retention, StoragePolicy};
 
 use super::*;
 
-fn typed(flags: &[&str]) -> Args {
+fn parse_flags(flags: &[&str]) -> Args {
     let command = Args::augment_args(clap::Command::new("t").no_binary_name(true));
     Args::from_arg_matches(&command.try_get_matches_from(flags).unwrap()).unwrap()
 }
@@ -21,11 +21,16 @@ fn every_key_is_a_flag_and_flags_win() {
          connections = 7\nheartbeat-ms = 50\npatience-ms = 500\nlog = 'warn'",
     );
     let config = file.clone().unwrap().check(8).unwrap();
-    assert_eq!(config.listen[1], (zk::PLAIN, "127.0.0.1:2181".parse().unwrap()), "on unless switched off");
+    assert_eq!(
+        config.listen[1],
+        (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()),
+        "on unless switched off"
+    );
     assert_eq!((config.node, config.loops.len(), config.connections_max), (NodeId(2), 1, Some(7)));
-    assert_eq!(config.listen[2], (zk::IN_TLS, "127.0.0.1:3".parse().unwrap()));
+    assert_eq!(config.listen[2], (zk::TLS_LISTENER, "127.0.0.1:3".parse().unwrap()));
     assert_eq!(config.listen[3], (Listener::PEERS, "127.0.0.1:9".parse().unwrap()));
-    let flags = typed(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
+    let flags =
+        parse_flags(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
     let config = flags.or(file.unwrap()).check(8).unwrap();
     assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 4, tracing::Level::DEBUG));
     assert_eq!(config.members[1], (NodeId(3), "[::1]:3".into()));
@@ -34,48 +39,54 @@ fn every_key_is_a_flag_and_flags_win() {
         assert_eq!(text.parse(), Ok(Size(bytes)));
     }
 
-    // Fails for a key that `or` forgets, or that exists only as a flag or only in the file.
+    // Every flag must also be a known key of the configuration file.
     let command = Args::augment_args(clap::Command::new("t"));
-    for flag in command.get_arguments().filter_map(|arg| arg.get_long()).filter(|l| *l != "help") {
-        let known = Args::from_toml(&format!("{flag} = {{}}")).unwrap_err().why;
-        assert!(!known.contains("unknown field"), "{flag}: {known}");
+    for flag in command.get_arguments().filter_map(|arg| arg.get_long()).filter(|name| *name != "help") {
+        let message = Args::from_toml(&format!("{flag} = {{}}")).unwrap_err().reason;
+        assert!(!message.contains("unknown field"), "{flag}: {message}");
     }
 }
 
 #[test]
-fn the_example_can_be_used() {
+fn the_example_config_is_valid() {
     let config = Args::from_toml(include_str!("../../../examples/quorate.toml")).unwrap().check(2).unwrap();
     assert!(config.tls.is_some() && config.members.len() == 3 && config.listen.len() == 4);
 }
 
 #[test]
-fn outside_loopback_rights_must_be_granted_explicitly() {
-    let rights = |text: &str| Args::from_toml(text).unwrap().check(2).unwrap().rights;
-    let none = Rights::Given { see: vec![], operate: vec![], read_all: vec![] };
+fn outside_loopback_permissions_must_be_granted_explicitly() {
+    let permissions = |text: &str| Args::from_toml(text).unwrap().check(2).unwrap().permissions;
+    let no_permissions = Permissions::Granted { view: vec![], operate: vec![], read_all: vec![] };
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
-    assert_eq!(rights(""), Rights::ByToken { certified: false });
-    assert_eq!(rights(tls), Rights::ByToken { certified: true });
-    assert_eq!(rights(&format!("{tls}tls-clients = 'optional'")), Rights::ByToken { certified: false });
-    assert_eq!(rights("may-see = []"), none, "one is set");
-    assert_eq!(rights("admin = '0.0.0.0:1'\nplaintext = true"), none);
-    assert_eq!(rights(&format!("{tls}admin = '[::]:1'")), none);
-    let flags = typed(&["--may-see", "CN=ann,O=acme", "--may-see", "anybody"]);
+    assert_eq!(permissions(""), Permissions::ByToken { requires_cert: false });
+    assert_eq!(permissions(tls), Permissions::ByToken { requires_cert: true });
+    assert_eq!(
+        permissions(&format!("{tls}tls-clients = 'optional'")),
+        Permissions::ByToken { requires_cert: false }
+    );
+    assert_eq!(permissions("may-see = []"), no_permissions, "one is set");
+    assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
+    assert_eq!(permissions(&format!("{tls}admin = '[::]:1'")), no_permissions);
+    let flags = parse_flags(&["--may-see", "CN=ann,O=acme", "--may-see", "anybody"]);
     assert_eq!(flags.may_see.unwrap(), ["CN=ann,O=acme", "anybody"], "a subject has commas");
 }
 
 #[test]
-fn pages_allow_changes_only_where_rights_are_configured() {
-    let writes = |text: &str| {
+fn the_dashboard_is_writable_only_if_permissions_are_configured() {
+    let can_write = |text: &str| {
         let config = Args::from_toml(text).unwrap().check(2).unwrap();
-        config.rights.let_pages_write(config.admin_write)
+        config.permissions.allows_dashboard_writes(config.admin_write)
     };
-    assert!(!writes("") && writes("admin-write = true"));
-    assert!(writes("may-operate = ['anybody']") && !writes("may-operate = ['anybody']\nadmin-write = false"));
-    assert!(writes("tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'"));
+    assert!(!can_write("") && can_write("admin-write = true"));
+    assert!(
+        can_write("may-operate = ['anybody']")
+            && !can_write("may-operate = ['anybody']\nadmin-write = false")
+    );
+    assert!(can_write("tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'"));
 }
 
 #[test]
-fn invalid_settings_are_refused_with_a_remedy() {
+fn invalid_settings_are_rejected_with_a_remedy() {
     for (text, key, remedy) in [
         ("node = 0", "node", "from 1 to 255"),
         ("nodes = 3", "file", "unknown field"),
@@ -100,35 +111,41 @@ fn invalid_settings_are_refused_with_a_remedy() {
         ("hold-feature-level = 1", "hold-feature-level", "at least 2"),
         ("log = 'loud'", "log", "one of error"),
     ] {
-        let refused = Args::from_toml(text).and_then(|args| args.check(2)).unwrap_err();
-        assert_eq!(refused.key, key, "{text}");
-        assert!(refused.why.contains(remedy), "{text}: {refused}");
+        let error = Args::from_toml(text).and_then(|args| args.check(2)).unwrap_err();
+        assert_eq!(error.key, key, "{text}");
+        assert!(error.reason.contains(remedy), "{text}: {error}");
     }
-    let open = "native = '0.0.0.0:7411'\nadmin = '0.0.0.0:7470'\n";
+    let public_ports = "native = '0.0.0.0:7411'\nadmin = '0.0.0.0:7470'\n";
     let tls = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
-    let may = |text: String| Args::from_toml(&text).unwrap().check(2).map(drop);
-    assert_eq!(may(format!("{open}plaintext = true")), Ok(()));
-    assert_eq!(may(format!("{open}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")), Ok(()));
-    assert_eq!(may(format!("{open}{tls}")), Ok(()));
-    assert_eq!(may(format!("{open}{tls}tls-clients = 'optional'")).unwrap_err().key, "plaintext");
-    assert_eq!(may(format!("{open}{tls}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
-    assert_eq!(may(format!("{open}{tls}zk = 'off'")), Ok(()));
-    assert_eq!(may(format!("{open}{tls}zk-tls = '0.0.0.0:2281'")), Ok(()));
-    assert_eq!(may(format!("{open}{tls}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
-    assert_eq!(may(format!("{open}{tls}consul-tls = '0.0.0.0:8501'")), Ok(()));
-    assert_eq!(may(format!("{tls}tls-clients = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
+    let check = |text: String| Args::from_toml(&text).unwrap().check(2).map(drop);
+    assert_eq!(check(format!("{public_ports}plaintext = true")), Ok(()));
+    assert_eq!(
+        check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")),
+        Ok(())
+    );
+    assert_eq!(check(format!("{public_ports}{tls}")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{tls}tls-clients = 'optional'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{tls}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{tls}zk = 'off'")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{tls}zk-tls = '0.0.0.0:2281'")), Ok(()));
+    assert_eq!(check(format!("{public_ports}{tls}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
+    assert_eq!(check(format!("{public_ports}{tls}consul-tls = '0.0.0.0:8501'")), Ok(()));
+    assert_eq!(check(format!("{tls}tls-clients = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
 }
 
 #[test]
 fn key_limits_follow_the_configuration() {
-    let allowance = |text: &str| Args::from_toml(text).unwrap().check(1).unwrap().doors.etcd.allowance;
-    let of = |quota, keep| Some(Allowance { quota, keep, member: 0 });
-    assert_eq!(allowance(""), None, "the cluster has the word");
-    assert_eq!(allowance("etcd-quota = '2G'"), of(2 << 30, Keep::All));
-    assert_eq!(allowance("etcd-quota = '0'"), of(0, Keep::Budget));
-    assert_eq!(allowance("etcd-keep = '1000'"), of(0, Keep::Revisions(1000)));
-    assert_eq!(allowance("etcd-quota = '1'\netcd-keep = '30m'"), of(1, Keep::Span(1_800_000_000_000)));
-    for wrong in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
-        assert!(wrong.parse::<History>().is_err(), "{wrong}");
+    let policy = |text: &str| Args::from_toml(text).unwrap().check(1).unwrap().doors.etcd.storage_policy;
+    let expected = |quota, retention| Some(StoragePolicy { quota, retention, member: 0 });
+    assert_eq!(policy(""), None, "the cluster has the word");
+    assert_eq!(policy("etcd-quota = '2G'"), expected(2 << 30, Retention::All));
+    assert_eq!(policy("etcd-quota = '0'"), expected(0, Retention::Budget));
+    assert_eq!(policy("etcd-keep = '1000'"), expected(0, Retention::Revisions(1000)));
+    assert_eq!(
+        policy("etcd-quota = '1'\netcd-keep = '30m'"),
+        expected(1, Retention::Period(1_800_000_000_000))
+    );
+    for invalid in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
+        assert!(invalid.parse::<HistoryRetention>().is_err(), "{invalid}");
     }
 }

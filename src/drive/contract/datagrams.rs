@@ -1,4 +1,4 @@
-//! Datagrams: many at a time, each with its own address.
+//! Contract tests for batched UDP I/O.
 
 use std::net::UdpSocket;
 
@@ -6,101 +6,110 @@ use quorate_base::ports::Datagrams;
 
 use super::*;
 
-impl Probe {
-    /// Sends every datagram back to its sender. `ask ADDRESS` also sends a question to that address, and the answer goes to the
-    /// sender of `ask`.
-    pub(super) fn on_datagrams<P: Ports>(&mut self, at: Listener, all: &Datagrams, ports: &mut P) {
-        let mut back = Datagrams::default();
-        for (from, bytes) in all.iter() {
-            let to = if at.is_to_ask() { self.asker.take().unwrap() } else { from };
-            back.push(to, |out| out.extend_from_slice(bytes));
-            if let Some(whom) = bytes.strip_prefix(b"ask ") {
-                let whom: SocketAddr = std::str::from_utf8(whom).unwrap().parse().unwrap();
-                let mut question = Datagrams::default();
-                question.push(whom, |out| out.extend_from_slice(b"question"));
-                self.asker = Some(from);
-                ports.send_datagrams(Listener::to_ask(0, whom.ip()), &question);
+impl TestStage {
+    /// Echoes every datagram. A datagram "ask ADDRESS" also sends a request to that address, whose response is relayed to the
+    /// original sender.
+    pub(super) fn on_datagrams<P: Ports>(
+        &mut self,
+        listener: Listener,
+        datagrams: &Datagrams,
+        ports: &mut P,
+    ) {
+        let mut replies = Datagrams::default();
+        for (from, bytes) in datagrams.iter() {
+            let to = if listener.is_outbound() { self.relay_client.take().unwrap() } else { from };
+            replies.push(to, |out| out.extend_from_slice(bytes));
+            if let Some(upstream) = bytes.strip_prefix(b"ask ") {
+                let upstream: SocketAddr = std::str::from_utf8(upstream).unwrap().parse().unwrap();
+                let mut request = Datagrams::default();
+                request.push(upstream, |out| out.extend_from_slice(b"question"));
+                self.relay_client = Some(from);
+                ports.send_datagrams(Listener::outbound(0, upstream.ip()), &request);
             }
         }
-        ports.send_datagrams(ECHO, &back);
+        ports.send_datagrams(ECHO, &replies);
     }
 }
 
 fn socket() -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
-fn with_datagrams(runtime: Runtime) -> (Rig, SocketAddr) {
-    let taken = socket();
-    let at = taken.local_addr().unwrap();
-    (rig(runtime, Probe::default(), |setup| setup.datagrams.push((ECHO, taken))), at)
+fn with_datagrams(runtime: Runtime) -> (Harness, SocketAddr) {
+    let server_socket = socket();
+    let address = server_socket.local_addr().unwrap();
+    (
+        start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket))),
+        address,
+    )
 }
 
 #[test]
 fn datagram_responses_return_to_their_sender() {
-    for runtime in EACH {
-        let (rig, at) = with_datagrams(runtime);
+    for runtime in RUNTIMES {
+        let (harness, address) = with_datagrams(runtime);
         let clients: Vec<UdpSocket> = (0..3).map(|_| socket()).collect();
         for round in 0..10u8 {
             // More datagrams than one system call can receive.
             for n in 0..50u8 {
-                clients.iter().zip(0..).for_each(|(client, who)| {
-                    assert_eq!(client.send_to(&[round, n, who], at).unwrap(), 3);
+                clients.iter().zip(0..).for_each(|(client, client_id)| {
+                    assert_eq!(client.send_to(&[round, n, client_id], address).unwrap(), 3);
                 });
             }
-            for (client, who) in clients.iter().zip(0..) {
-                let mut got: Vec<u8> = (0..50)
+            for (client, client_id) in clients.iter().zip(0..) {
+                let mut received: Vec<u8> = (0..50)
                     .map(|_| {
                         let mut bytes = [0; 9];
                         let (length, from) = client.recv_from(&mut bytes).unwrap();
-                        assert_eq!((length, from, bytes[0], bytes[2]), (3, at, round, who));
+                        assert_eq!((length, from, bytes[0], bytes[2]), (3, address, round, client_id));
                         bytes[1]
                     })
                     .collect();
-                got.sort_unstable();
-                assert!(got.into_iter().eq(0..50));
+                received.sort_unstable();
+                assert!(received.into_iter().eq(0..50));
             }
         }
         // A datagram that is too long is dropped, without affecting others.
-        clients[0].send_to(&[1; 5000], at).unwrap();
-        clients[0].send_to(&[2; 4096], at).unwrap();
+        clients[0].send_to(&[1; 5000], address).unwrap();
+        clients[0].send_to(&[2; 4096], address).unwrap();
         assert_eq!(clients[0].recv_from(&mut [0; 8192]).unwrap().0, 4096);
-        rig.stop();
+        harness.stop();
     }
 }
 
 /// A client treats each address of this host as a different server.
 #[test]
 fn responses_use_the_destination_address_of_the_request() {
-    for runtime in EACH {
-        let taken = UdpSocket::bind("0.0.0.0:0").unwrap();
-        let port = taken.local_addr().unwrap().port();
-        let rig = rig(runtime, Probe::default(), |setup| setup.datagrams.push((ECHO, taken)));
+    for runtime in RUNTIMES {
+        let server_socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let port = server_socket.local_addr().unwrap().port();
+        let harness =
+            start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket)));
         let client = socket();
-        for asked in [[127, 0, 0, 1], [127, 0, 0, 2], [127, 9, 9, 9]] {
-            let asked = SocketAddr::from((asked, port));
-            client.send_to(b"?", asked).unwrap();
-            assert_eq!(client.recv_from(&mut [0]).unwrap(), (1, asked));
+        for target in [[127, 0, 0, 1], [127, 0, 0, 2], [127, 9, 9, 9]] {
+            let target = SocketAddr::from((target, port));
+            client.send_to(b"?", target).unwrap();
+            assert_eq!(client.recv_from(&mut [0]).unwrap(), (1, target));
         }
-        rig.stop();
+        harness.stop();
     }
 }
 
 #[test]
 fn an_outgoing_datagram_request_has_its_own_port() {
-    for runtime in EACH {
-        let (rig, at) = with_datagrams(runtime);
-        let (client, asked) = (socket(), socket());
-        client.send_to(format!("ask {}", asked.local_addr().unwrap()).as_bytes(), at).unwrap();
+    for runtime in RUNTIMES {
+        let (harness, address) = with_datagrams(runtime);
+        let (client, target) = (socket(), socket());
+        client.send_to(format!("ask {}", target.local_addr().unwrap()).as_bytes(), address).unwrap();
         let mut bytes = [0; 99];
-        let (length, from) = asked.recv_from(&mut bytes).unwrap();
-        assert!(&bytes[..length] == b"question" && from != at, "{from}");
+        let (length, from) = target.recv_from(&mut bytes).unwrap();
+        assert!(&bytes[..length] == b"question" && from != address, "{from}");
         client.recv_from(&mut bytes).unwrap();
-        asked.send_to(b"answer", from).unwrap();
+        target.send_to(b"answer", from).unwrap();
         let (length, from) = client.recv_from(&mut bytes).unwrap();
-        assert_eq!((&bytes[..length], from), (&b"answer"[..], at));
-        rig.stop();
+        assert_eq!((&bytes[..length], from), (&b"answer"[..], address));
+        harness.stop();
     }
 }

@@ -1,4 +1,5 @@
-//! The key of a data directory: the file `key` holds its 32 random bytes. A reader of that file can impersonate this node.
+//! The directory key, with which a node authenticates to its peers. The file `key` holds its 32-byte random seed. Anyone who can
+//! read that file can impersonate the node.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -6,37 +7,38 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use quorate_pipeline::peer::DirKey;
 
-use super::{Dir, DirError, UNFINISHED, unless_full};
+use super::{DataDir, DirError, TEMP_SUFFIX, ignore_disk_full};
 use crate::serve::random_bytes;
 
-const KEY: &str = "key";
+const KEY_FILE: &str = "key";
 
-impl Dir {
-    /// Reads the key. A directory of an earlier release has none, and gets one now. `None`: the file system has no room for it,
-    /// and the next start tries again.
+impl DataDir {
+    /// Reads the key, or generates one if the directory comes from a release without keys. Returns `None` if the file system is
+    /// full, in which case the next start tries again.
     pub fn key(&self) -> Result<Option<DirKey>, DirError> {
-        let read = match fs::read(self.path.join(KEY)) {
-            Err(why) if why.kind() == io::ErrorKind::NotFound => return self.make_key(),
-            read => read.map_err(|why| self.fault(why))?,
+        let contents = match fs::read(self.path.join(KEY_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.generate_key(),
+            contents => contents.map_err(|error| self.open_error(error))?,
         };
-        let seed = read.as_slice().try_into();
-        let seed = seed.map_err(|_| DirError::Key { dir: self.path.clone(), length: read.len() })?;
+        let seed = contents.as_slice().try_into();
+        let seed =
+            seed.map_err(|_| DirError::InvalidKey { dir: self.path.clone(), length: contents.len() })?;
         Ok(Some(DirKey::from_seed(seed)))
     }
 
-    /// Draws a new key, for a directory that was just formatted.
-    pub fn make_key(&self) -> Result<Option<DirKey>, DirError> {
-        let (seed, part) = (random_bytes(), self.path.join(format!("{KEY}{UNFINISHED}")));
+    /// Generates and stores a new key. Returns `None` if the file system is full.
+    pub fn generate_key(&self) -> Result<Option<DirKey>, DirError> {
+        let (seed, temp_path) = (random_bytes(), self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}")));
         let write = || {
             let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
+                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
             file.write_all(&seed)?;
             file.sync_all()?;
-            fs::rename(&part, self.path.join(KEY))?;
+            fs::rename(&temp_path, self.path.join(KEY_FILE))?;
             self.sync()
         };
-        if let Err(why) = write() {
-            unless_full(why).map_err(|why| self.fault(why))?;
+        if let Err(error) = write() {
+            ignore_disk_full(error).map_err(|error| self.open_error(error))?;
             tracing::warn!(
                 "{} has no space for a key, so other members will reject orders from this node",
                 self.path.display()
@@ -46,8 +48,8 @@ impl Dir {
         Ok(Some(DirKey::from_seed(&seed)))
     }
 
-    fn fault(&self, why: io::Error) -> DirError {
-        DirError::Open { dir: self.path.clone(), why }
+    fn open_error(&self, error: io::Error) -> DirError {
+        DirError::Open { dir: self.path.clone(), error }
     }
 }
 
@@ -59,14 +61,14 @@ mod tests {
 
     #[test]
     fn a_directory_keeps_its_key() {
-        let place = tempfile::tempdir().unwrap();
-        let fingerprint = |dir: &Dir| dir.key().unwrap().unwrap().fingerprint();
-        let first = fingerprint(&Dir::open(place.path()).unwrap());
-        let dir = Dir::open(place.path()).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let fingerprint = |dir: &DataDir| dir.key().unwrap().unwrap().fingerprint();
+        let first = fingerprint(&DataDir::open(temp_dir.path()).unwrap());
+        let dir = DataDir::open(temp_dir.path()).unwrap();
         assert_eq!(fingerprint(&dir), first);
-        let file = place.path().join(KEY);
+        let file = temp_dir.path().join(KEY_FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_ne!(dir.make_key().unwrap().unwrap().fingerprint(), first);
+        assert_ne!(dir.generate_key().unwrap().unwrap().fingerprint(), first);
         fs::write(&file, "short").unwrap();
         assert!(dir.key().unwrap_err().to_string().contains("5 bytes"));
     }

@@ -1,7 +1,8 @@
-//! `Disk` of a loop: direct reads and synced direct writes, many at once.
+//! The event loop's implementation of `Disk`: concurrent direct reads and synced direct writes.
 //!
-//! Neither files nor buffers are registered. Measured with `bench append`, that would save about 2 us of 18 us CPU per write,
-//! which a batch of commands shares. But it would pin the log's memory and count it as locked.
+//! Neither files nor buffers are registered with io_uring. According to `bench append`, that would save about 2 us of the 18 us
+//! of CPU per write, a cost that a whole batch shares. But it would pin the log's memory, which counts against the locked-memory
+//! limit.
 
 use std::io;
 use std::ops::Range;
@@ -10,22 +11,22 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, Nanos, PAGE};
-use quorate_pipeline::station::Station;
+use quorate_pipeline::stage_group::StageGroup;
 
-use crate::dir::{Dir, fault};
-use crate::event_loop::{EventLoop, Ready};
-use crate::kernel::{Done, Request};
-use crate::slow::Slow;
+use crate::dir::{DataDir, disk_fault};
+use crate::event_loop::{EventLoop, LocalEvent};
+use crate::file_worker::FileWorker;
+use crate::kernel::{Completion, Request};
 
 /// The maximum size of a write that merges adjacent blocks.
-const JOINED_MAX: usize = 1 << 20;
+const MERGED_WRITE_MAX: usize = 1 << 20;
 
-/// The data of an operation.
+/// The buffers of a disk operation.
 enum Payload {
-    Out(Block),
-    /// Adjacent writes with their tokens, and their addresses for the kernel.
-    Joined(Vec<(u64, Block)>, Vec<libc::iovec>),
-    In(BlockMut),
+    Write(Block),
+    /// Adjacent blocks with their tokens, and the iovecs that point to them.
+    MergedWrites(Vec<(u64, Block)>, Vec<libc::iovec>),
+    Read(BlockMut),
 }
 
 /// A write that is deferred to the end of the turn, so that adjacent writes can be merged with it.
@@ -40,41 +41,48 @@ struct Op {
     token: u64,
     file: File,
     offset: u64,
-    /// Bytes moved so far.
-    done: usize,
+    /// The number of bytes read or written so far.
+    transferred: usize,
     len: usize,
-    cargo: Payload,
+    payload: Payload,
     /// Keeps the file open while the kernel works on it, even if it is renamed or removed.
     handle: Arc<std::fs::File>,
 }
 
-/// The files and operations of one loop.
-pub struct Files {
-    dir: Arc<Dir>,
-    pub slow: Slow,
-    /// There are few (the log's segments and a snapshot), so a linear search is fastest.
-    open: Vec<(File, Arc<std::fs::File>)>,
+/// The open files and pending disk operations of one loop.
+pub struct DiskState {
+    dir: Arc<DataDir>,
+    pub file_worker: FileWorker,
+    /// The open files. There are only a few, so a linear search is fastest.
+    handles: Vec<(File, Arc<std::fs::File>)>,
     ops: Vec<Option<Op>>,
-    free: Vec<u32>,
-    asked: Vec<QueuedWrite>,
+    free_slots: Vec<u32>,
+    queued_writes: Vec<QueuedWrite>,
 }
 
-impl Files {
-    pub fn new(dir: Arc<Dir>, slow: Slow) -> Files {
-        Files { dir, slow, open: Vec::new(), ops: Vec::new(), free: Vec::new(), asked: Vec::new() }
+impl DiskState {
+    pub fn new(dir: Arc<DataDir>, file_worker: FileWorker) -> DiskState {
+        DiskState {
+            dir,
+            file_worker,
+            handles: Vec::new(),
+            ops: Vec::new(),
+            free_slots: Vec::new(),
+            queued_writes: Vec::new(),
+        }
     }
 
     fn handle(&mut self, file: File) -> io::Result<Arc<std::fs::File>> {
-        if let Some((_, handle)) = self.open.iter().find(|(name, _)| *name == file) {
+        if let Some((_, handle)) = self.handles.iter().find(|(name, _)| *name == file) {
             return Ok(handle.clone());
         }
         let handle = Arc::new(self.dir.open_file(file)?);
-        self.open.push((file, handle.clone()));
+        self.handles.push((file, handle.clone()));
         Ok(handle)
     }
 
     fn insert(&mut self, op: Op) -> u32 {
-        if let Some(slot) = self.free.pop() {
+        if let Some(slot) = self.free_slots.pop() {
             self.ops[slot as usize] = Some(op);
             return slot;
         }
@@ -83,168 +91,178 @@ impl Files {
     }
 
     fn take(&mut self, slot: u32) -> Op {
-        self.free.push(slot);
+        self.free_slots.push(slot);
         self.ops[slot as usize].take().expect("an operation completes once")
     }
 }
 
 impl Disk for EventLoop {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
-        self.files().asked.push(QueuedWrite { token, file, offset, block });
+        self.files().queued_writes.push(QueuedWrite { token, file, offset, block });
     }
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
         self.counters.disk_reads.add(1);
-        self.begin(token, file, offset, len, Payload::In(BlockMut::zeroed(len)));
+        self.begin_op(token, file, offset, len, Payload::Read(BlockMut::zeroed(len)));
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        self.files().slow.create(token, file, len);
+        self.files().file_worker.create(token, file, len);
     }
 
-    fn end(&mut self, token: u64, file: File, len: u64) {
-        self.files().slow.end(token, file, len);
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
+        self.files().file_worker.truncate(token, file, len);
     }
 
-    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.files().slow.release(token, file, ranges);
+    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.files().file_worker.punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {
         let files = self.files();
-        files.open.retain(|(name, _)| *name != file);
-        files.slow.remove(token, file);
+        files.handles.retain(|(name, _)| *name != file);
+        files.file_worker.remove(token, file);
     }
 }
 
 impl EventLoop {
-    fn files(&mut self) -> &mut Files {
+    fn files(&mut self) -> &mut DiskState {
         self.files.as_mut().expect("a loop whose station uses the disk is given a directory")
     }
 
-    /// Starts the writes of this turn. Adjacent batches, as in a log that waited for its disk, become one write: it takes the
-    /// disk little longer than a single batch.
+    /// Submits the queued writes. Merges adjacent blocks, such as a backlog of log batches, because one large write takes little
+    /// longer than a small one.
     pub(super) fn start_writes(&mut self) {
-        let Some(files) = self.files.as_mut().filter(|files| !files.asked.is_empty()) else { return };
-        let mut asked = std::mem::take(&mut files.asked);
-        asked.sort_unstable_by_key(|write| (write.file, write.offset));
-        let mut rest = asked.drain(..).peekable();
+        let Some(files) = self.files.as_mut().filter(|files| !files.queued_writes.is_empty()) else { return };
+        let mut queued_writes = std::mem::take(&mut files.queued_writes);
+        queued_writes.sort_unstable_by_key(|write| (write.file, write.offset));
+        let mut rest = queued_writes.drain(..).peekable();
         while let Some(QueuedWrite { token, file, offset, block }) = rest.next() {
             let mut len = block.padded().len();
-            let mut cargo = Payload::Out(block);
+            let mut payload = Payload::Write(block);
             while let Some(next) = rest.next_if(|next| {
                 next.file == file
                     && next.offset == offset + len as u64
-                    && len + next.block.padded().len() <= JOINED_MAX
+                    && len + next.block.padded().len() <= MERGED_WRITE_MAX
             }) {
                 len += next.block.padded().len();
-                cargo = match cargo {
-                    Payload::Joined(mut all, slices) => {
-                        all.push((next.token, next.block));
-                        Payload::Joined(all, slices)
+                payload = match payload {
+                    Payload::MergedWrites(mut blocks, iovecs) => {
+                        blocks.push((next.token, next.block));
+                        Payload::MergedWrites(blocks, iovecs)
                     }
-                    Payload::Out(first) => {
-                        Payload::Joined(vec![(token, first), (next.token, next.block)], Vec::new())
+                    Payload::Write(first) => {
+                        Payload::MergedWrites(vec![(token, first), (next.token, next.block)], Vec::new())
                     }
-                    Payload::In(_) => unreachable!("these are writes"),
+                    Payload::Read(_) => unreachable!("these are writes"),
                 };
             }
             self.counters.disk_writes.add(1);
             self.counters.disk_write_bytes.add(len as u64);
-            self.begin(token, file, offset, len, cargo);
+            self.begin_op(token, file, offset, len, payload);
         }
         drop(rest);
-        self.files().asked = asked; // Keeps the allocation.
+        self.files().queued_writes = queued_writes; // Keeps the allocation.
     }
 
-    fn begin(&mut self, token: u64, file: File, offset: u64, len: usize, cargo: Payload) {
+    fn begin_op(&mut self, token: u64, file: File, offset: u64, len: usize, payload: Payload) {
         assert!(
             offset.is_multiple_of(PAGE as u64) && len.is_multiple_of(PAGE) && len > 0,
             "whole pages only"
         );
         match self.files().handle(file) {
             Ok(handle) => {
-                let slot = self.files().insert(Op { token, file, offset, done: 0, len, cargo, handle });
-                self.start_op(slot);
+                let slot =
+                    self.files().insert(Op { token, file, offset, transferred: 0, len, payload, handle });
+                self.submit_op(slot);
             }
             Err(e) => {
-                let result = Err(DiskFault { operation: cargo.verb(), ..fault("open", file, offset, e) });
-                cargo.events(token, result, |event| self.ready.push_back(Ready::Disk(event)));
+                let result =
+                    Err(DiskFault { operation: payload.op_name(), ..disk_fault("open", file, offset, e) });
+                payload
+                    .emit_events(token, result, |event| self.local_events.push_back(LocalEvent::Disk(event)));
             }
         }
     }
 
-    fn start_op(&mut self, slot: u32) {
+    fn submit_op(&mut self, slot: u32) {
         let files = self.files.as_mut().expect("checked when it began");
         let op = files.ops[slot as usize].as_mut().expect("an operation under way");
-        let (len, at) = (op.len - op.done, op.offset + op.done as u64);
-        let request = match &mut op.cargo {
-            Payload::Out(block) => Request::Write { from: block.padded()[op.done..].as_ptr(), len, at },
-            Payload::Joined(all, slices) => {
-                let mut done = op.done;
-                slices.clear();
-                for (_, block) in all {
-                    let whole = block.padded();
-                    let left = &whole[done.min(whole.len())..];
-                    done -= whole.len() - left.len();
-                    if !left.is_empty() {
-                        slices.push(libc::iovec {
-                            iov_base: left.as_ptr().cast_mut().cast(),
-                            iov_len: left.len(),
+        let (len, offset) = (op.len - op.transferred, op.offset + op.transferred as u64);
+        let request = match &mut op.payload {
+            Payload::Write(block) => {
+                Request::Write { buf: block.padded()[op.transferred..].as_ptr(), len, offset }
+            }
+            Payload::MergedWrites(blocks, iovecs) => {
+                let mut transferred = op.transferred;
+                iovecs.clear();
+                for (_, block) in blocks {
+                    let bytes = block.padded();
+                    let remaining = &bytes[transferred.min(bytes.len())..];
+                    transferred -= bytes.len() - remaining.len();
+                    if !remaining.is_empty() {
+                        iovecs.push(libc::iovec {
+                            iov_base: remaining.as_ptr().cast_mut().cast(),
+                            iov_len: remaining.len(),
                         });
                     }
                 }
-                Request::WriteAll { from: slices.as_ptr(), count: slices.len(), at }
+                Request::WriteVectored { iovecs: iovecs.as_ptr(), count: iovecs.len(), offset }
             }
-            Payload::In(into) => Request::Read { into: into.bytes_mut()[op.done..].as_mut_ptr(), len, at },
+            Payload::Read(buf) => {
+                Request::Read { buf: buf.bytes_mut()[op.transferred..].as_mut_ptr(), len, offset }
+            }
         };
-        // SAFETY: until its completion the operation stays in the table and keeps its file and its memory: blocks, which are
-        // never changed, with their list, or a buffer that has no other user.
-        unsafe { self.kernel.ask(op.handle.as_raw_fd(), slot, request) };
+        // SAFETY: the operation stays in `ops` until its completion, and owns its file handle and its memory. That memory is
+        // either immutable blocks with their iovecs, or a read buffer that has no other user.
+        unsafe { self.kernel.enqueue(op.handle.as_raw_fd(), slot, request) };
         self.disk_pending += 1;
     }
 
-    pub(super) fn on_disk<S: Station>(&mut self, now: Nanos, done: Done, station: &mut S) {
+    pub(super) fn on_disk<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         self.disk_pending -= 1;
-        let op = self.files().ops[done.slot as usize].as_mut().expect("an operation under way");
-        if done.result > 0 {
-            op.done += done.result as usize;
-            if op.done < op.len && op.done.is_multiple_of(PAGE) {
-                return self.start_op(done.slot);
+        let op = self.files().ops[completion.slot as usize].as_mut().expect("an operation under way");
+        if completion.result > 0 {
+            op.transferred += completion.result as usize;
+            // Continue a short transfer only at a page boundary, because direct I/O requires alignment.
+            if op.transferred < op.len && op.transferred.is_multiple_of(PAGE) {
+                return self.submit_op(completion.slot);
             }
         }
-        let op = self.files().take(done.slot);
-        let result = if op.done == op.len {
+        let op = self.files().take(completion.slot);
+        let result = if op.transferred == op.len {
             Ok(())
         } else {
-            let why = match done.result {
-                ..0 => io::Error::from_raw_os_error(-done.result),
-                _ => io::Error::other(format!("only {} of {} bytes were transferred", op.done, op.len)),
+            let error = match completion.result {
+                ..0 => io::Error::from_raw_os_error(-completion.result),
+                _ => {
+                    io::Error::other(format!("only {} of {} bytes were transferred", op.transferred, op.len))
+                }
             };
-            Err(fault(op.cargo.verb(), op.file, op.offset, why))
+            Err(disk_fault(op.payload.op_name(), op.file, op.offset, error))
         };
-        op.cargo.events(op.token, result, |event| station.on_disk(now, event, self));
+        op.payload.emit_events(op.token, result, |event| stage_group.on_disk(now, event, self));
     }
 }
 
 impl Payload {
-    fn verb(&self) -> &'static str {
+    fn op_name(&self) -> &'static str {
         match self {
-            Payload::Out(_) | Payload::Joined(..) => "write",
-            Payload::In(_) => "read",
+            Payload::Write(_) | Payload::MergedWrites(..) => "write",
+            Payload::Read(_) => "read",
         }
     }
 
-    /// Reports the result to each request.
-    fn events(self, token: u64, result: Result<(), DiskFault>, mut tell: impl FnMut(DiskEvent)) {
+    /// Emits one completion event for each request that this operation covers.
+    fn emit_events(self, token: u64, result: Result<(), DiskFault>, mut emit: impl FnMut(DiskEvent)) {
         match self {
-            Payload::Out(_) => tell(DiskEvent::Written { token, result }),
-            Payload::Joined(all, _) => {
-                all.iter().for_each(|(token, _)| {
-                    tell(DiskEvent::Written { token: *token, result: result.clone() })
+            Payload::Write(_) => emit(DiskEvent::Written { token, result }),
+            Payload::MergedWrites(blocks, _) => {
+                blocks.iter().for_each(|(token, _)| {
+                    emit(DiskEvent::Written { token: *token, result: result.clone() })
                 });
             }
-            Payload::In(into) => tell(DiskEvent::Read { token, result: result.map(|()| into.freeze()) }),
+            Payload::Read(buf) => emit(DiskEvent::Read { token, result: result.map(|()| buf.freeze()) }),
         }
     }
 }

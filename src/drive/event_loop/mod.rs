@@ -1,7 +1,7 @@
-//! The event loop: serves sockets, files and the doorbell of one thread through io_uring or epoll.
+//! The event loop, which serves the sockets, files and waker of one thread through io_uring or epoll.
 //!
-//! In each round it takes in completions, runs the station's turns, submits the new requests, and sleeps if there is nothing more
-//! to do.
+//! Each iteration (a *round*) handles completions, runs the stage group's turns, submits new requests, and sleeps if no work
+//! remains.
 
 mod disk;
 mod net;
@@ -12,35 +12,35 @@ use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use quorate_base::ports::{Datagrams, DiskEvent, Ended, Listener, NetEvent, Turn};
+use quorate_base::ports::{CloseReason, Datagrams, DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
 use quorate_observe::LoopCounters;
-use quorate_pipeline::station::{Ports, Station};
-use sockets::{Phase, Sockets};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
+use sockets::{Phase, SocketTable};
 
-use crate::bell::Doorbell;
 use crate::clock;
 use crate::datagrams::DatagramSockets;
-use crate::kernel::{Buffers, Done, Kernel, Kind, Open};
-use crate::link_watch::LinkWatch;
-use crate::round::Round;
-use crate::setup::Setup;
-use crate::slow::Slow;
+use crate::file_worker::FileWorker;
+use crate::kernel::{BufferPool, Completion, Kernel, OpenFn, RequestKind};
+use crate::link_monitor::LinkMonitor;
+use crate::round::RoundTimer;
+use crate::setup::LoopSetup;
+use crate::waker::LoopWaker;
 
 /// The maximum number of turns in a row before the loop polls for events.
-const TURNS: usize = 8;
+const TURNS_PER_ROUND: usize = 8;
 
-/// After this many rounds in a row that brought only keep-alives, the loop lets these gather: thousands of idle clients then cost
-/// a few hundred rounds a second. Requests and timers wait for at most `GATHER`.
+/// After this many consecutive rounds with only keep-alives, the loop coalesces events. Thousands of idle clients then cost a few
+/// hundred rounds per second. Requests and timers are delayed by at most `COALESCE_DELAY`.
 const QUIET_ROUNDS: u32 = 16;
-const GATHER: Nanos = Nanos(4_000_000);
-const GATHER_MAX: usize = 64;
+const COALESCE_DELAY: Nanos = Nanos(4_000_000);
+const COALESCE_EVENTS_MAX: usize = 64;
 
-/// The time limit for the last sends of a finished station.
-const FAREWELL: Nanos = Nanos(500_000_000);
+/// The time limit for pending sends and disk operations after the stage group has finished.
+const SHUTDOWN_TIMEOUT: Nanos = Nanos(500_000_000);
 
 /// An event that did not come from the kernel.
-enum Ready {
+enum LocalEvent {
     Sent(ConnId, Vec<u8>),
     DialFailed(u64),
     Resumed(ConnId),
@@ -48,30 +48,31 @@ enum Ready {
     Disk(DiskEvent),
 }
 
-/// The ports of a station on this loop.
+/// The state of one event loop, which implements `Ports` for its stage group.
 pub struct EventLoop {
-    /// The first field, so that it is dropped before the memory that the kernel uses.
+    /// Must be the first field, so that it is dropped before the memory that pending kernel requests use.
     kernel: Box<dyn Kernel>,
-    sockets: Sockets,
-    files: Option<disk::Files>,
+    sockets: SocketTable,
+    files: Option<disk::DiskState>,
     disk_pending: u64,
     listeners: Vec<(Listener, TcpListener)>,
     datagrams: DatagramSockets,
-    /// Datagrams that have just arrived at one of these sockets.
-    come: Datagrams,
-    /// Closed connections, and when they are cut. The delay is always the same, so these are in order.
+    /// A reusable buffer for received datagrams.
+    received: Datagrams,
+    /// Closing connections, with the deadline at which each is aborted. The delay is constant, so the queue is sorted.
     lingering: VecDeque<(Nanos, ConnId)>,
-    /// Dials, and when they time out; also in order.
+    /// Pending dials with their deadlines, in deadline order.
     dialling: VecDeque<(Nanos, ConnId)>,
-    /// Connections with other nodes.
-    link_watch: LinkWatch,
-    /// Listeners that failed, and when to try again.
-    resting: Vec<(Nanos, usize)>,
-    ready: VecDeque<Ready>,
-    /// A connection was closed while a send is under way. Its completion must wake the loop, which then ends the connection.
-    parting: bool,
-    dial_limit: Nanos,
-    bell: Arc<Doorbell>,
+    /// Detects dead connections to other nodes.
+    link_monitor: LinkMonitor,
+    /// The retry time and the index of each listener whose accept has failed.
+    accept_retries: Vec<(Nanos, usize)>,
+    local_events: VecDeque<LocalEvent>,
+    /// Whether a connection was closed with a send in flight. The send's completion must wake the loop, which then shuts the
+    /// connection down.
+    has_closing_send: bool,
+    dial_timeout: Nanos,
+    waker: Arc<LoopWaker>,
     counters: Arc<LoopCounters>,
 }
 
@@ -81,88 +82,97 @@ impl Ports for EventLoop {
     }
 }
 
-/// Runs a station on this thread until it is done.
-pub fn run<S: Station>(open: Open, setup: Setup, mut station: S) -> io::Result<S> {
-    // In this order, the kernel is dropped before the memory that it uses.
-    let (mut buffers, mut this) = EventLoop::new(open, setup)?;
-    this.serve(&mut buffers, &mut station);
-    this.part(&mut buffers, &mut station);
-    Ok(station)
+/// Runs a stage group on this thread until it finishes.
+pub fn run<S: StageGroup>(open_kernel: OpenFn, setup: LoopSetup, mut stage_group: S) -> io::Result<S> {
+    // Variables drop in reverse order, so the kernel is dropped before the buffers that it writes to.
+    let (mut buffers, mut event_loop) = EventLoop::new(open_kernel, setup)?;
+    event_loop.serve(&mut buffers, &mut stage_group);
+    event_loop.shut_down(&mut buffers, &mut stage_group);
+    Ok(stage_group)
 }
 
 impl EventLoop {
-    fn new(open: Open, setup: Setup) -> io::Result<(Buffers, EventLoop)> {
-        let (buffers, kernel) = open(&setup)?;
+    fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<(BufferPool, EventLoop)> {
+        let (buffers, kernel) = open_kernel(&setup)?;
         let files = match setup.dir {
-            Some(dir) => Some(disk::Files::new(dir.clone(), Slow::start(dir, setup.bell.clone())?)),
+            Some(dir) => {
+                Some(disk::DiskState::new(dir.clone(), FileWorker::start(dir, setup.waker.clone())?))
+            }
             None => None,
         };
         setup.counters.connections_max.set(setup.connections_max as u64);
-        let mut this = EventLoop {
+        let mut event_loop = EventLoop {
             kernel,
-            sockets: Sockets::new(setup.connections_max),
+            sockets: SocketTable::new(setup.connections_max),
             files,
             disk_pending: 0,
             listeners: setup.listeners,
             datagrams: DatagramSockets::new(setup.datagrams),
-            come: Datagrams::default(),
+            received: Datagrams::default(),
             lingering: VecDeque::new(),
             dialling: VecDeque::new(),
-            link_watch: LinkWatch::default(),
-            resting: Vec::new(),
-            ready: VecDeque::new(),
-            parting: false,
-            dial_limit: setup.dial_limit,
-            bell: setup.bell,
+            link_monitor: LinkMonitor::default(),
+            accept_retries: Vec::new(),
+            local_events: VecDeque::new(),
+            has_closing_send: false,
+            dial_timeout: setup.dial_timeout,
+            waker: setup.waker,
             counters: setup.counters,
         };
-        (0..this.listeners.len()).for_each(|listener| this.start_accept(listener));
-        (0..this.datagrams.len()).for_each(|socket| this.await_datagrams(socket));
-        Ok((buffers, this))
+        (0..event_loop.listeners.len()).for_each(|listener| event_loop.start_accept(listener));
+        (0..event_loop.datagrams.len()).for_each(|socket| event_loop.await_datagrams(socket));
+        Ok((buffers, event_loop))
     }
 
-    fn serve<S: Station>(&mut self, buffers: &mut Buffers, station: &mut S) {
-        let (mut done, mut stopping) = (Vec::new(), false);
-        let (mut quiet, mut before, mut round) = (0, Nanos(0), Round::default());
+    fn serve<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
+        let (mut completions, mut is_stopping) = (Vec::new(), false);
+        let (mut quiet_rounds, mut last_round_at, mut round) = (0, Nanos(0), RoundTimer::default());
         loop {
-            if self.bell.wake() {
-                station.on_bell();
+            if self.waker.mark_awake() {
+                stage_group.on_wake();
             }
-            let now = self.take_in(&mut done, buffers, station);
-            // If keep-alives are rare, they are answered at once: to let them gather would save nothing.
-            let often = now.since(before) < GATHER;
-            before = now;
+            let now = self.process_events(&mut completions, buffers, stage_group);
+            // Coalesce only frequent keep-alives, because delaying rare ones would save nothing.
+            let is_frequent = now.since(last_round_at) < COALESCE_DELAY;
+            last_round_at = now;
             round.begin(now);
-            if !stopping && self.bell.is_stopping() {
-                stopping = true;
-                station.on_stop(now);
+            if !is_stopping && self.waker.is_stopping() {
+                is_stopping = true;
+                stage_group.on_stop(now);
             }
             let mut turn = Turn::IDLE;
-            for _ in 0..TURNS {
-                turn = station.turn(now, self);
-                if !turn.again || round.is_over() {
+            for _ in 0..TURNS_PER_ROUND {
+                turn = stage_group.turn(now, self);
+                if !turn.has_more_work || round.is_over() {
                     break;
                 }
             }
             self.start_writes();
-            round.end(&self.counters, station);
-            if station.is_done() {
+            round.end(&self.counters, stage_group);
+            if stage_group.is_done() {
                 return;
             }
             self.counters.rounds.add(1);
             self.counters.connections.set(self.sockets.in_use() as u64);
             self.counters.disk_pending.set(self.disk_pending);
-            let deadline = turn.deadline.min(self.next_time());
-            let idle = !turn.again && self.ready.is_empty();
-            quiet = if station.is_quiet() && (often || quiet >= QUIET_ROUNDS) { quiet + 1 } else { 0 };
-            if idle && self.bell.sleep() {
-                let wait = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
-                if quiet >= QUIET_ROUNDS && self.sockets.in_use() > GATHER_MAX && wait > Nanos(0) {
-                    self.kernel.gather(GATHER_MAX, GATHER);
-                } else if std::mem::take(&mut self.parting) || station.awaits_sent() {
-                    self.kernel.park(wait);
+            let deadline = turn.deadline.min(self.next_deadline());
+            let is_idle = !turn.has_more_work && self.local_events.is_empty();
+            quiet_rounds = if stage_group.is_quiet() && (is_frequent || quiet_rounds >= QUIET_ROUNDS) {
+                quiet_rounds + 1
+            } else {
+                0
+            };
+            if is_idle && self.waker.try_sleep() {
+                let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
+                if quiet_rounds >= QUIET_ROUNDS
+                    && self.sockets.in_use() > COALESCE_EVENTS_MAX
+                    && timeout > Nanos(0)
+                {
+                    self.kernel.park_for_count(COALESCE_EVENTS_MAX, COALESCE_DELAY);
+                } else if std::mem::take(&mut self.has_closing_send) || stage_group.is_blocked_on_send() {
+                    self.kernel.park(timeout);
                 } else {
-                    self.kernel.park_past_prompt(wait);
+                    self.kernel.park_ignoring_short_sends(timeout);
                 }
             } else {
                 self.kernel.submit();
@@ -171,51 +181,64 @@ impl EventLoop {
     }
 
     /// Handles all events since the last round. Returns the time of this round.
-    fn take_in<S: Station>(&mut self, done: &mut Vec<Done>, buffers: &mut Buffers, station: &mut S) -> Nanos {
+    fn process_events<S: StageGroup>(
+        &mut self,
+        completions: &mut Vec<Completion>,
+        buffers: &mut BufferPool,
+        stage_group: &mut S,
+    ) -> Nanos {
         let now = clock::now();
-        self.kernel.reap(buffers, done);
-        for done in done.drain(..) {
-            match done.kind {
-                Kind::Ignored | Kind::Bell => {}
-                Kind::Accept => self.on_accept(now, done, station),
-                Kind::Receive => self.on_receive(now, done, buffers, station),
-                Kind::Send => self.on_send(now, done, station),
-                Kind::Connect => self.on_connect(now, done, station),
-                Kind::Disk => self.on_disk(now, done, station),
-                Kind::Datagrams => self.on_datagrams(now, done, station),
+        self.kernel.reap(buffers, completions);
+        for completions in completions.drain(..) {
+            match completions.kind {
+                RequestKind::Ignored | RequestKind::Wake => {}
+                RequestKind::Accept => self.on_accept(now, completions, stage_group),
+                RequestKind::Receive => self.on_receive(now, completions, buffers, stage_group),
+                RequestKind::Send => self.on_send(now, completions, stage_group),
+                RequestKind::Connect => self.on_connect(now, completions, stage_group),
+                RequestKind::Disk => self.on_disk(now, completions, stage_group),
+                RequestKind::Datagrams => self.on_datagrams(now, completions, stage_group),
             }
         }
-        for _ in 0..self.ready.len() {
-            match self.ready.pop_front().expect("counted") {
-                Ready::Sent(conn, buffer) => station.on_net(now, NetEvent::Sent { conn, buffer }, self),
-                Ready::DialFailed(token) => {
-                    station.on_net(now, NetEvent::DialFailed { token, why: Ended::Broken }, self);
+        for _ in 0..self.local_events.len() {
+            match self.local_events.pop_front().expect("counted") {
+                LocalEvent::Sent(conn, buffer) => {
+                    stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self)
                 }
-                Ready::Resumed(conn) => self.on_resumed(now, conn, station),
-                Ready::Release(slot) => self.release_if_done(slot),
-                Ready::Disk(event) => station.on_disk(now, event, self),
+                LocalEvent::DialFailed(token) => {
+                    stage_group.on_net(
+                        now,
+                        NetEvent::DialFailed { token, reason: CloseReason::Broken },
+                        self,
+                    );
+                }
+                LocalEvent::Resumed(conn) => self.on_resumed(now, conn, stage_group),
+                LocalEvent::Release(slot) => self.release_if_done(slot),
+                LocalEvent::Disk(event) => stage_group.on_disk(now, event, self),
             }
         }
-        while let Some(event) = self.files.as_mut().and_then(|files| files.slow.poll()) {
-            station.on_disk(now, event, self);
+        while let Some(event) = self.files.as_mut().and_then(|files| files.file_worker.poll()) {
+            stage_group.on_disk(now, event, self);
         }
-        self.on_time(now);
+        self.run_timers(now);
         now
     }
 
-    /// After the station's end: sends what is queued, within a time limit. Then the kernel releases all memory.
-    fn part<S: Station>(&mut self, buffers: &mut Buffers, station: &mut S) {
-        let (until, mut done) = (clock::now().plus(FAREWELL), Vec::new());
+    /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then drains the kernel, so that it no longer uses
+    /// the loop's memory.
+    fn shut_down<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
+        let (deadline, mut completions) = (clock::now().plus(SHUTDOWN_TIMEOUT), Vec::new());
         loop {
-            self.bell.wake();
-            self.take_in(&mut done, buffers, station);
-            let sending = self.sockets.all().any(|(_, s)| s.sending && s.phase != Phase::Dead);
-            let left = until.since(clock::now());
-            if left.0 == 0 || !sending && self.disk_pending == 0 {
+            self.waker.mark_awake();
+            self.process_events(&mut completions, buffers, stage_group);
+            let is_sending =
+                self.sockets.iter().any(|(_, socket)| socket.is_sending && socket.phase != Phase::Dead);
+            let remaining = deadline.since(clock::now());
+            if remaining.0 == 0 || !is_sending && self.disk_pending == 0 {
                 break;
             }
             self.start_writes();
-            if self.bell.sleep() { self.kernel.park(left) } else { self.kernel.submit() }
+            if self.waker.try_sleep() { self.kernel.park(remaining) } else { self.kernel.submit() }
         }
         self.kernel.drain();
     }

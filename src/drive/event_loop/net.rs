@@ -1,59 +1,59 @@
-//! `Net` of a loop.
+//! The event loop's implementation of `Net`.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
-use quorate_base::ports::{Datagrams, Ended, Listener, Net, NetEvent};
+use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent};
 use quorate_base::{ConnId, Nanos};
-use quorate_pipeline::station::Station;
+use quorate_pipeline::stage_group::StageGroup;
 
-use crate::event_loop::sockets::{Party, Phase};
-use crate::event_loop::{EventLoop, Ready};
-use crate::kernel::{Buffers, Done, Kind, Request};
+use crate::event_loop::sockets::{ConnClass, Phase};
+use crate::event_loop::{EventLoop, LocalEvent};
+use crate::kernel::{BufferPool, Completion, Request, RequestKind};
 use crate::{clock, socket};
 
 /// The time limit for a closed connection to send its last bytes and to be closed by the peer.
 const LINGER: Nanos = Nanos(2_000_000_000);
 
-/// The pause of a listener after an error that takes time to pass, such as too many open files.
-const ACCEPT_REST: Nanos = Nanos(100_000_000);
+/// The delay before accepting again after a persistent error, such as too many open files.
+const ACCEPT_BACKOFF: Nanos = Nanos(100_000_000);
 
-/// A socket's buffer takes this much at once, unless its receiver has not read for long.
-const SHORT: usize = 16 << 10;
+/// The maximum size of a *short* send, which fits into the socket buffer immediately unless the receiver has stalled.
+const SHORT_SEND_MAX: usize = 16 << 10;
 
 impl Net for EventLoop {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.at(slot);
-        assert!(!socket.sending, "a second send before the first came back");
+        let socket = self.sockets.get_mut(slot);
+        assert!(!socket.is_sending, "a second send before the first came back");
         if buffer.is_empty() {
-            self.ready.push_back(Ready::Sent(conn, buffer));
+            self.local_events.push_back(LocalEvent::Sent(conn, buffer));
             return;
         }
-        let is_short = buffer.len() <= SHORT;
-        (socket.out, socket.sent, socket.sending) = (buffer, 0, true);
+        let is_short = buffer.len() <= SHORT_SEND_MAX;
+        (socket.out, socket.sent_bytes, socket.is_sending) = (buffer, 0, true);
         self.start_send(slot, is_short);
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
         let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.at(slot);
-        if socket.paused == paused {
+        let socket = self.sockets.get_mut(slot);
+        if socket.is_paused == paused {
             return;
         }
-        socket.paused = paused;
+        socket.is_paused = paused;
         if paused {
             self.cancel_receive(slot);
-        } else if !socket.held.is_empty() || socket.ended.is_some() {
-            self.ready.push_back(Ready::Resumed(conn));
-        } else if !socket.receiving {
+        } else if !socket.paused_input.is_empty() || socket.close_reason.is_some() {
+            self.local_events.push_back(LocalEvent::Resumed(conn));
+        } else if !socket.is_receiving {
             self.start_receive(slot);
         }
     }
 
     fn throttle(&mut self, conn: ConnId, paused: bool) {
         let Some(slot) = self.sockets.find(conn) else { return };
-        self.sockets.at(slot).takes_late_bytes = true;
+        self.sockets.get_mut(slot).delivers_while_paused = true;
         self.pause(conn, paused);
     }
 
@@ -63,57 +63,57 @@ impl Net for EventLoop {
 
     fn abort(&mut self, conn: ConnId) {
         if let Some(slot) = self.sockets.find(conn) {
-            self.finish(slot);
+            self.mark_dead(slot);
         }
     }
 
     fn close(&mut self, conn: ConnId) {
         let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.at(slot);
-        if socket.ended.is_some() {
-            return self.finish(slot);
+        let socket = self.sockets.get_mut(slot);
+        if socket.close_reason.is_some() {
+            return self.mark_dead(slot);
         }
-        (socket.phase, socket.paused) = (Phase::Closing, false);
-        socket.held = Vec::new();
-        if socket.sending {
-            self.parting = true;
+        (socket.phase, socket.is_paused) = (Phase::Closing, false);
+        socket.paused_input = Vec::new();
+        if socket.is_sending {
+            self.has_closing_send = true;
         } else {
-            socket::shutdown(socket.borrowed(), libc::SHUT_WR);
+            socket::shutdown(socket.borrow_fd(), libc::SHUT_WR);
         }
-        if !socket.receiving {
+        if !socket.is_receiving {
             self.start_receive(slot);
         }
         self.lingering.push_back((clock::now().plus(LINGER), conn));
     }
 
-    fn start(&mut self) {
+    fn submit(&mut self) {
         self.start_writes();
-        self.kernel.start();
+        self.kernel.submit_queued();
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {
-        let slot = match socket::tcp(to) {
-            Ok(fd) => self.sockets.insert(fd, Party::Peer, Phase::Dialling(token)),
+        let slot = match socket::new_tcp(to) {
+            Ok(fd) => self.sockets.insert(fd, ConnClass::Peer, Phase::Dialling(token)),
             Err(_) => None,
         };
         let Some(slot) = slot else {
-            self.ready.push_back(Ready::DialFailed(token));
+            self.local_events.push_back(LocalEvent::DialFailed(token));
             return;
         };
-        let socket = self.sockets.at(slot);
-        socket::no_delay(socket.borrowed());
-        let address = socket.address.insert(Box::new(socket::RawAddr::of(to)));
-        let request = Request::Connect { to: &raw const **address };
-        socket.pending += 1;
+        let socket = self.sockets.get_mut(slot);
+        socket::set_nodelay(socket.borrow_fd());
+        let address = socket.address.insert(Box::new(socket::RawAddr::new(to)));
+        let request = Request::Connect { address: &raw const **address };
+        socket.pending_ops += 1;
         // SAFETY: the address stays in its box until the slot is released, after the last completion.
-        unsafe { self.kernel.ask(socket.fd(), slot, request) };
-        self.dialling.push_back((clock::now().plus(self.dial_limit), self.sockets.name(slot)));
+        unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
+        self.dialling.push_back((clock::now().plus(self.dial_timeout), self.sockets.conn_id(slot)));
     }
 
-    fn send_datagrams(&mut self, by: Listener, all: &Datagrams) {
-        // Without a socket nothing is sent, and the sender's request times out.
-        if let Ok(Some(made)) = self.datagrams.send(by, all) {
-            self.await_datagrams(made);
+    fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
+        // If no socket can be created, the datagrams are dropped and the sender's request times out.
+        if let Ok(Some(new_socket)) = self.datagrams.send(listener, datagrams) {
+            self.await_datagrams(new_socket);
         }
     }
 }
@@ -122,300 +122,335 @@ impl EventLoop {
     pub(super) fn start_accept(&mut self, listener: usize) {
         // SAFETY: listeners stay open for as long as the loop runs.
         unsafe {
-            self.kernel.ask(self.listeners[listener].1.as_raw_fd(), listener as u32, Request::Accept);
+            self.kernel.enqueue(self.listeners[listener].1.as_raw_fd(), listener as u32, Request::Accept);
         }
     }
 
     pub(super) fn await_datagrams(&mut self, socket: usize) {
         // SAFETY: these sockets stay open for as long as the loop runs.
-        unsafe { self.kernel.ask(self.datagrams.fd(socket), socket as u32, Request::Datagrams) };
+        unsafe { self.kernel.enqueue(self.datagrams.fd(socket), socket as u32, Request::Datagrams) };
     }
 
-    pub(super) fn on_datagrams<S: Station>(&mut self, now: Nanos, done: Done, station: &mut S) {
-        let (socket, mut come) = (done.slot as usize, std::mem::take(&mut self.come));
-        self.datagrams.receive(socket, &mut come);
-        if !done.more {
+    pub(super) fn on_datagrams<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
+        let (socket, mut received) = (completion.slot as usize, std::mem::take(&mut self.received));
+        self.datagrams.receive(socket, &mut received);
+        if !completion.has_more {
             self.await_datagrams(socket);
         }
-        if !come.is_empty() {
-            let at = self.datagrams.name(socket);
-            station.on_net(now, NetEvent::Datagrams { at, all: &come }, self);
+        if !received.is_empty() {
+            let listener_id = self.datagrams.listener(socket);
+            stage_group.on_net(
+                now,
+                NetEvent::Datagrams { listener: listener_id, datagrams: &received },
+                self,
+            );
         }
-        come.clear();
-        self.come = come;
+        received.clear();
+        self.received = received;
     }
 
-    pub(super) fn on_accept<S: Station>(&mut self, now: Nanos, done: Done, station: &mut S) {
-        let listener = done.slot as usize;
-        if done.result < 0 {
+    pub(super) fn on_accept<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
+        let listener = completion.slot as usize;
+        if completion.result < 0 {
             self.counters.accept_faults.add(1);
-            let passing = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
-            if !done.more {
-                let rest = if passing.contains(&-done.result) { Nanos(0) } else { ACCEPT_REST };
-                self.resting.push((now.plus(rest), listener));
+            let transient_errors = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
+            if !completion.has_more {
+                let backoff =
+                    if transient_errors.contains(&-completion.result) { Nanos(0) } else { ACCEPT_BACKOFF };
+                self.accept_retries.push((now.plus(backoff), listener));
             }
             return;
         }
         // SAFETY: the kernel has just returned this descriptor, which has no other owner.
-        let fd = unsafe { OwnedFd::from_raw_fd(done.result) };
-        if !done.more {
+        let fd = unsafe { OwnedFd::from_raw_fd(completion.result) };
+        if !completion.has_more {
             self.start_accept(listener);
         }
-        socket::no_delay(fd.as_fd());
-        let Ok(from) = socket::peer(fd.as_fd()) else { return }; // The client has disconnected already.
-        let at = self.listeners[listener].0;
-        let party = if at == Listener::PEERS { Party::Peer } else { Party::Client };
-        if party == Party::Client {
-            socket::hold_little(fd.as_fd());
+        socket::set_nodelay(fd.as_fd());
+        let Ok(from) = socket::peer_addr(fd.as_fd()) else { return }; // The client has disconnected already.
+        let listener_id = self.listeners[listener].0;
+        let class = if listener_id == Listener::PEERS { ConnClass::Peer } else { ConnClass::Client };
+        if class == ConnClass::Client {
+            socket::limit_unsent(fd.as_fd());
             if let Some(evicted) = self.sockets.evict() {
                 self.counters.accepts_refused.add(1);
-                self.sockets.at(evicted).held = Vec::new();
-                self.end(now, evicted, Ended::Broken, station);
+                self.sockets.get_mut(evicted).paused_input = Vec::new();
+                self.on_closed(now, evicted, CloseReason::Broken, stage_group);
             }
         }
-        if party == Party::Peer && self.sockets.is_full(party) {
-            self.end_a_farewell();
+        if class == ConnClass::Peer && self.sockets.is_full(class) {
+            self.abort_oldest_closing_peer();
         }
-        let Some(slot) = self.sockets.insert(fd, party, Phase::Open) else {
+        let Some(slot) = self.sockets.insert(fd, class, Phase::Open) else {
             self.counters.accepts_refused.add(1);
             return;
         };
         self.counters.accepted.add(1);
-        let conn = self.sockets.name(slot);
-        if at == Listener::PEERS {
-            self.link_watch.watch(conn, self.sockets.at(slot).borrowed());
+        let conn = self.sockets.conn_id(slot);
+        if listener_id == Listener::PEERS {
+            self.link_monitor.watch(conn, self.sockets.get_mut(slot).borrow_fd());
         } else {
             self.sockets.clients.insert(conn, from.ip());
         }
         self.start_receive(slot);
-        station.on_net(now, NetEvent::Accepted { conn, at, from, by: None }, self);
+        stage_group.on_net(
+            now,
+            NetEvent::Accepted { conn, listener: listener_id, from, identity: None },
+            self,
+        );
     }
 
-    pub(super) fn on_connect<S: Station>(&mut self, now: Nanos, done: Done, station: &mut S) {
-        let socket = self.sockets.at(done.slot);
-        socket.pending -= 1;
+    pub(super) fn on_connect<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
+        let socket = self.sockets.get_mut(completion.slot);
+        socket.pending_ops -= 1;
         let Phase::Dialling(token) = socket.phase else { unreachable!("only a dial connects") };
-        if done.result == 0 {
+        if completion.result == 0 {
             socket.phase = Phase::Open;
-            let conn = self.sockets.name(done.slot);
-            self.link_watch.watch(conn, self.sockets.at(done.slot).borrowed());
-            self.start_receive(done.slot);
-            station.on_net(now, NetEvent::Dialled { token, conn, by: None }, self);
+            let conn = self.sockets.conn_id(completion.slot);
+            self.link_monitor.watch(conn, self.sockets.get_mut(completion.slot).borrow_fd());
+            self.start_receive(completion.slot);
+            stage_group.on_net(now, NetEvent::Dialled { token, conn, identity: None }, self);
         } else {
-            self.sockets.release(done.slot);
-            let why = if -done.result == libc::ECONNREFUSED { Ended::Refused } else { Ended::Broken };
-            station.on_net(now, NetEvent::DialFailed { token, why }, self);
+            self.sockets.release(completion.slot);
+            let reason = if -completion.result == libc::ECONNREFUSED {
+                CloseReason::Refused
+            } else {
+                CloseReason::Broken
+            };
+            stage_group.on_net(now, NetEvent::DialFailed { token, reason }, self);
         }
     }
 
     fn start_receive(&mut self, slot: u32) {
-        let socket = self.sockets.at(slot);
-        assert!(!socket.receiving);
-        socket.receiving = true;
-        socket.pending += 1;
+        let socket = self.sockets.get_mut(slot);
+        assert!(!socket.is_receiving);
+        socket.is_receiving = true;
+        socket.pending_ops += 1;
         // SAFETY: the descriptor stays open until the slot is released, after the last completion.
-        unsafe { self.kernel.ask(socket.fd(), slot, Request::Receive) };
+        unsafe { self.kernel.enqueue(socket.fd(), slot, Request::Receive) };
     }
 
     fn cancel_receive(&mut self, slot: u32) {
-        let socket = self.sockets.at(slot);
-        if socket.receiving && !socket.cancelling {
-            socket.cancelling = true;
-            self.kernel.cancel(Kind::Receive, slot);
+        let socket = self.sockets.get_mut(slot);
+        if socket.is_receiving && !socket.is_cancelling {
+            socket.is_cancelling = true;
+            self.kernel.cancel(RequestKind::Receive, slot);
         }
     }
 
-    pub(super) fn on_receive<S: Station>(
+    pub(super) fn on_receive<S: StageGroup>(
         &mut self,
         now: Nanos,
-        done: Done,
-        buffers: &mut Buffers,
-        station: &mut S,
+        completion: Completion,
+        buffers: &mut BufferPool,
+        stage_group: &mut S,
     ) {
-        let slot = done.slot;
-        let socket = self.sockets.at(slot);
-        if !done.more {
-            (socket.receiving, socket.cancelling) = (false, false);
-            socket.pending -= 1;
+        let slot = completion.slot;
+        let socket = self.sockets.get_mut(slot);
+        if !completion.has_more {
+            (socket.is_receiving, socket.is_cancelling) = (false, false);
+            socket.pending_ops -= 1;
         }
-        if let Some(id) = done.buffer {
-            let bytes = buffers.bytes(id, done.result.max(0) as usize);
+        if let Some(id) = completion.buffer_id {
+            let bytes = buffers.bytes(id, completion.result.max(0) as usize);
             self.counters.bytes_in.add(bytes.len() as u64);
             if socket.phase == Phase::Open && !bytes.is_empty() {
-                if socket.paused && !socket.takes_late_bytes || !socket.held.is_empty() {
-                    socket.held.extend_from_slice(bytes);
+                if socket.is_paused && !socket.delivers_while_paused || !socket.paused_input.is_empty() {
+                    socket.paused_input.extend_from_slice(bytes);
                 } else {
-                    let conn = self.sockets.name(slot);
-                    station.on_net(now, NetEvent::Bytes { conn, bytes }, self);
+                    let conn = self.sockets.conn_id(slot);
+                    stage_group.on_net(now, NetEvent::Bytes { conn, bytes }, self);
                 }
             }
-            buffers.give_back(id);
+            buffers.release(id);
         }
-        match -done.result {
-            0 => self.end(now, slot, Ended::Closed, station),
+        match -completion.result {
+            0 => self.on_closed(now, slot, CloseReason::Closed, stage_group),
             ..0 | libc::ECANCELED => {}
             libc::ENOBUFS => self.counters.buffers_out.add(1),
-            code => self.end(now, slot, reason(code), station),
+            code => self.on_closed(now, slot, close_reason(code), stage_group),
         }
-        let socket = self.sockets.at(slot);
-        let wanted = match socket.phase {
-            Phase::Open => !socket.paused && socket.ended.is_none(),
+        let socket = self.sockets.get_mut(slot);
+        let should_receive = match socket.phase {
+            Phase::Open => !socket.is_paused && socket.close_reason.is_none(),
             Phase::Closing => true,
             _ => false,
         };
-        if wanted && !socket.receiving {
+        if should_receive && !socket.is_receiving {
             self.start_receive(slot);
         } else {
             self.release_if_done(slot);
         }
     }
 
-    /// After a pause: delivers the bytes that were held, then the end if it came meanwhile.
-    pub(super) fn on_resumed<S: Station>(&mut self, now: Nanos, conn: ConnId, station: &mut S) {
+    /// Delivers the input that was buffered during a pause, followed by the close event if the connection has ended.
+    pub(super) fn on_resumed<S: StageGroup>(&mut self, now: Nanos, conn: ConnId, stage_group: &mut S) {
         let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.at(slot);
-        if socket.paused {
-            return; // Paused again meanwhile; the next resumption leads here again.
+        let socket = self.sockets.get_mut(slot);
+        if socket.is_paused {
+            return; // Paused again. The next resume queues a new event.
         }
-        let held = std::mem::take(&mut socket.held);
-        if !held.is_empty() {
-            station.on_net(now, NetEvent::Bytes { conn, bytes: &held }, self);
+        let buffered = std::mem::take(&mut socket.paused_input);
+        if !buffered.is_empty() {
+            stage_group.on_net(now, NetEvent::Bytes { conn, bytes: &buffered }, self);
         }
         let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.at(slot);
-        match socket.ended {
-            Some(why) if !socket.paused => {
-                self.finish(slot);
-                station.on_net(now, NetEvent::Ended { conn, why }, self);
+        let socket = self.sockets.get_mut(slot);
+        match socket.close_reason {
+            Some(reason) if !socket.is_paused => {
+                self.mark_dead(slot);
+                stage_group.on_net(now, NetEvent::Closed { conn, reason }, self);
             }
-            None if !socket.paused && !socket.receiving => self.start_receive(slot),
+            None if !socket.is_paused && !socket.is_receiving => self.start_receive(slot),
             _ => {}
         }
     }
 
     fn start_send(&mut self, slot: u32, is_short: bool) {
-        let socket = self.sockets.at(slot);
-        socket.pending += 1;
-        let rest = &socket.out[socket.sent..];
-        let request = Request::Send { from: rest.as_ptr(), len: rest.len(), is_short };
-        // SAFETY: `out` is neither changed nor dropped before the completion: `sending` guards it.
-        unsafe { self.kernel.ask(socket.fd(), slot, request) };
+        let socket = self.sockets.get_mut(slot);
+        socket.pending_ops += 1;
+        let rest = &socket.out[socket.sent_bytes..];
+        let request = Request::Send { buf: rest.as_ptr(), len: rest.len(), is_short };
+        // SAFETY: `out` is neither changed nor dropped before the completion: `is_sending` guards it.
+        unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
     }
 
-    pub(super) fn on_send<S: Station>(&mut self, now: Nanos, done: Done, station: &mut S) {
-        let slot = done.slot;
-        let socket = self.sockets.at(slot);
-        socket.pending -= 1;
-        if done.result <= 0 {
-            socket.sending = false;
-            self.end(now, slot, reason(-done.result), station);
+    pub(super) fn on_send<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+        let slot = completion.slot;
+        let socket = self.sockets.get_mut(slot);
+        socket.pending_ops -= 1;
+        if completion.result <= 0 {
+            socket.is_sending = false;
+            self.on_closed(now, slot, close_reason(-completion.result), stage_group);
             return self.release_if_done(slot);
         }
-        self.counters.bytes_out.add(done.result as u64);
-        socket.sent += done.result as usize;
-        if socket.sent < socket.out.len() && socket.phase != Phase::Dead {
+        self.counters.bytes_out.add(completion.result as u64);
+        socket.sent_bytes += completion.result as usize;
+        if socket.sent_bytes < socket.out.len() && socket.phase != Phase::Dead {
             return self.start_send(slot, false);
         }
-        socket.sending = false;
+        socket.is_sending = false;
         match socket.phase {
             Phase::Open => {
                 let mut buffer = std::mem::take(&mut socket.out);
                 buffer.clear();
-                let conn = self.sockets.name(slot);
-                station.on_net(now, NetEvent::Sent { conn, buffer }, self);
+                let conn = self.sockets.conn_id(slot);
+                stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self);
             }
-            Phase::Closing => socket::shutdown(socket.borrowed(), libc::SHUT_WR),
+            Phase::Closing => socket::shutdown(socket.borrow_fd(), libc::SHUT_WR),
             _ => self.release_if_done(slot),
         }
     }
 
-    /// The connection has ended. Tells the station, unless the station has closed it or must get held bytes first.
-    fn end<S: Station>(&mut self, now: Nanos, slot: u32, why: Ended, station: &mut S) {
-        let socket = self.sockets.at(slot);
+    /// Handles the end of a connection. Notifies the stage group unless the group closed the connection itself. Defers the
+    /// notification while buffered input remains.
+    fn on_closed<S: StageGroup>(&mut self, now: Nanos, slot: u32, reason: CloseReason, stage_group: &mut S) {
+        let socket = self.sockets.get_mut(slot);
         match socket.phase {
-            Phase::Open if !socket.held.is_empty() => {
-                socket.ended.get_or_insert(why);
+            Phase::Open if !socket.paused_input.is_empty() => {
+                socket.close_reason.get_or_insert(reason);
             }
             Phase::Open => {
-                let conn = self.sockets.name(slot);
-                self.finish(slot);
-                station.on_net(now, NetEvent::Ended { conn, why }, self);
+                let conn = self.sockets.conn_id(slot);
+                self.mark_dead(slot);
+                stage_group.on_net(now, NetEvent::Closed { conn, reason }, self);
             }
-            Phase::Closing => self.finish(slot),
+            Phase::Closing => self.mark_dead(slot),
             _ => {}
         }
     }
 
-    /// Reports no more events of this connection. Shuts both directions, so that its requests complete at once.
-    fn finish(&mut self, slot: u32) {
-        let socket = self.sockets.at(slot);
+    /// Stops all events for this connection. Shuts down both directions, so that its pending requests complete immediately.
+    fn mark_dead(&mut self, slot: u32) {
+        let socket = self.sockets.get_mut(slot);
         socket.phase = Phase::Dead;
-        if socket.pending > 0 {
-            socket::shutdown(socket.borrowed(), libc::SHUT_RDWR);
+        if socket.pending_ops > 0 {
+            socket::shutdown(socket.borrow_fd(), libc::SHUT_RDWR);
         } else {
-            self.ready.push_back(Ready::Release(slot));
+            self.local_events.push_back(LocalEvent::Release(slot));
         }
     }
 
     pub(super) fn release_if_done(&mut self, slot: u32) {
-        let socket = self.sockets.at(slot);
-        if socket.phase == Phase::Dead && socket.pending == 0 {
+        let socket = self.sockets.get_mut(slot);
+        if socket.phase == Phase::Dead && socket.pending_ops == 0 {
             self.sockets.release(slot);
         }
     }
 
-    /// Ends the oldest closing connection at the peer port, to make room for a new one. Otherwise strangers could occupy its
-    /// places by never closing their side.
-    fn end_a_farewell(&mut self) {
+    /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers could exhaust the peer slots by
+    /// never closing their side.
+    fn abort_oldest_closing_peer(&mut self) {
         let oldest = self.lingering.iter().map(|(_, conn)| *conn).find(|conn| {
-            let socket = self.sockets.at(conn.slot);
+            let socket = self.sockets.get_mut(conn.slot);
             let is_closing = socket.generation == conn.generation && socket.phase == Phase::Closing;
-            is_closing && socket.party == Party::Peer
+            is_closing && socket.class == ConnClass::Peer
         });
         if let Some(conn) = oldest {
-            self.finish(conn.slot);
+            self.mark_dead(conn.slot);
         }
     }
 
-    /// Cuts connections that lingered too long and dead links, cancels overdue dials, and restarts listeners after their pause.
-    pub(super) fn on_time(&mut self, now: Nanos) {
-        self.link_watch.look(now, |conn| self.sockets.open(conn));
-        while let Some(&(due, conn)) = self.lingering.front()
-            && due <= now
+    /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials, and retries failed listeners.
+    pub(super) fn run_timers(&mut self, now: Nanos) {
+        self.link_monitor.check(now, |conn| self.sockets.open_fd(conn));
+        while let Some(&(deadline, conn)) = self.lingering.front()
+            && deadline <= now
         {
             self.lingering.pop_front();
-            let socket = self.sockets.at(conn.slot);
+            let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && socket.phase == Phase::Closing {
-                self.finish(conn.slot);
+                self.mark_dead(conn.slot);
             }
         }
-        while let Some(&(due, conn)) = self.dialling.front()
-            && due <= now
+        while let Some(&(deadline, conn)) = self.dialling.front()
+            && deadline <= now
         {
             self.dialling.pop_front();
-            let socket = self.sockets.at(conn.slot);
+            let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && matches!(socket.phase, Phase::Dialling(_)) {
-                self.kernel.cancel(Kind::Connect, conn.slot);
+                self.kernel.cancel(RequestKind::Connect, conn.slot);
             }
         }
-        while let Some(at) = self.resting.iter().position(|&(due, _)| due <= now) {
-            let (_, listener) = self.resting.swap_remove(at);
+        while let Some(index) = self.accept_retries.iter().position(|&(deadline, _)| deadline <= now) {
+            let (_, listener) = self.accept_retries.swap_remove(index);
             self.start_accept(listener);
         }
     }
 
-    /// When `on_time` must be called next.
-    pub(super) fn next_time(&self) -> Nanos {
-        let first = [&self.lingering, &self.dialling].into_iter().filter_map(|queue| Some(queue.front()?.0));
-        self.resting.iter().map(|r| r.0).chain(first).fold(self.link_watch.due(), Nanos::min)
+    /// When `run_timers` must be called next.
+    pub(super) fn next_deadline(&self) -> Nanos {
+        let deadlines =
+            [&self.lingering, &self.dialling].into_iter().filter_map(|queue| Some(queue.front()?.0));
+        self.accept_retries
+            .iter()
+            .map(|retry| retry.0)
+            .chain(deadlines)
+            .fold(self.link_monitor.next_check(), Nanos::min)
     }
 }
 
-/// A reset or a broken pipe comes from the peer's kernel: the process is gone.
-fn reason(code: i32) -> Ended {
+/// Maps an errno to a `CloseReason`. A reset or broken pipe counts as a close, because the remote kernel reports that the socket
+/// is gone.
+fn close_reason(code: i32) -> CloseReason {
     match code {
-        libc::ECONNRESET | libc::EPIPE => Ended::Closed,
-        libc::ECONNREFUSED => Ended::Refused,
-        _ => Ended::Broken,
+        libc::ECONNRESET | libc::EPIPE => CloseReason::Closed,
+        libc::ECONNREFUSED => CloseReason::Refused,
+        _ => CloseReason::Broken,
     }
 }

@@ -1,12 +1,12 @@
-//! The table of connections: slots with generations, and the requests under way on each.
+//! The connection table. Each slot has a generation and tracks its pending kernel requests.
 //!
-//! A slot is reused only when the kernel has completed all requests of its last connection. So the slot's number alone tells
-//! which connection a completion belongs to.
+//! A slot is reused only after the kernel has completed all requests of its last connection. The slot index alone therefore
+//! identifies the connection of a completion.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use quorate_base::ConnId;
-use quorate_base::ports::Ended;
+use quorate_base::ports::CloseReason;
 
 use crate::client_table::{ClientTable, EVICTED_MAX};
 use crate::setup::PEERS_MAX;
@@ -16,135 +16,137 @@ use crate::socket::RawAddr;
 pub enum Phase {
     #[default]
     Free,
-    /// Connecting; the station knows the dial by this token.
+    /// The socket is connecting. Holds the stage group's token for the dial.
     Dialling(u64),
     Open,
-    /// The station closed the connection. Pending output is still sent, and received bytes are dropped until the peer closes too.
+    /// The stage group has closed the connection. Pending output is still sent, and input is discarded until the remote side
+    /// closes too.
     Closing,
-    /// Waits for the last completions.
+    /// The connection has ended, and the slot waits for its last completions.
     Dead,
 }
 
-/// Clients and peers have separate limits.
+/// The class of a connection. Each class has its own connection limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Party {
+pub enum ConnClass {
     #[default]
     Client,
     /// Another node, or any connection at the peer port.
     Peer,
-    /// A client whose place a new one has taken.
+    /// A client that was evicted in favour of a new connection.
     Evicted,
 }
 
 #[derive(Default)]
 pub struct Socket {
     pub phase: Phase,
-    pub party: Party,
+    pub class: ConnClass,
     pub generation: u32,
     pub fd: Option<OwnedFd>,
-    /// Requests whose last completion has not come yet.
-    pub pending: u8,
-    pub receiving: bool,
-    /// The receive is being cancelled.
-    pub cancelling: bool,
-    pub paused: bool,
-    /// Bytes that arrived between a pause and the end of the receive.
-    pub held: Vec<u8>,
-    /// The station takes such bytes at once. See `Net::throttle`.
-    pub takes_late_bytes: bool,
-    /// The end, reported after `held`.
-    pub ended: Option<Ended>,
-    pub sending: bool,
-    /// The buffer that is being sent, and how much of it has gone out.
+    /// The number of kernel requests that have not completed yet.
+    pub pending_ops: u8,
+    pub is_receiving: bool,
+    /// Whether a cancellation of the receive request is pending.
+    pub is_cancelling: bool,
+    pub is_paused: bool,
+    /// Input that arrived after a pause, before the receive request was cancelled.
+    pub paused_input: Vec<u8>,
+    /// Whether input that arrives during a pause is delivered instead of buffered. See `Net::throttle`.
+    pub delivers_while_paused: bool,
+    /// The reason for a close that is reported after `paused_input` has been delivered.
+    pub close_reason: Option<CloseReason>,
+    pub is_sending: bool,
+    /// The buffer being sent. Its first `sent_bytes` bytes have been written.
     pub out: Vec<u8>,
-    pub sent: usize,
+    pub sent_bytes: usize,
     /// The address of a dial, which the kernel reads.
     pub address: Option<Box<RawAddr>>,
 }
 
 impl Socket {
     pub fn fd(&self) -> RawFd {
-        self.borrowed().as_raw_fd()
+        self.borrow_fd().as_raw_fd()
     }
 
-    pub fn borrowed(&self) -> BorrowedFd<'_> {
+    pub fn borrow_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_ref().expect("a socket in use has a descriptor").as_fd()
     }
 }
 
-pub struct Sockets {
+pub struct SocketTable {
     slots: Vec<Socket>,
-    free: Vec<u32>,
-    /// The present numbers of connections of each party, and their limits.
+    free_slots: Vec<u32>,
+    /// The current number of connections in each `ConnClass`.
     counts: [usize; 3],
-    max: [usize; 3],
+    limits: [usize; 3],
     pub clients: ClientTable,
 }
 
-impl Sockets {
-    pub fn new(clients_max: usize) -> Sockets {
-        Sockets {
+impl SocketTable {
+    pub fn new(clients_max: usize) -> SocketTable {
+        SocketTable {
             slots: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             counts: [0; 3],
-            max: [clients_max, PEERS_MAX, EVICTED_MAX],
+            limits: [clients_max, PEERS_MAX, EVICTED_MAX],
             clients: ClientTable::new(clients_max),
         }
     }
 
-    pub fn is_full(&self, party: Party) -> bool {
-        self.counts[party as usize] >= self.max[party as usize]
+    pub fn is_full(&self, class: ConnClass) -> bool {
+        self.counts[class as usize] >= self.limits[class as usize]
     }
 
     pub fn in_use(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.slots.len() - self.free_slots.len()
     }
 
-    /// Returns a slot for this descriptor; `None` if its party has reached its limit.
-    pub fn insert(&mut self, fd: OwnedFd, party: Party, phase: Phase) -> Option<u32> {
-        if self.is_full(party) {
+    /// Assigns a slot to `fd`. Returns `None` if `class` has reached its limit.
+    pub fn insert(&mut self, fd: OwnedFd, class: ConnClass, phase: Phase) -> Option<u32> {
+        if self.is_full(class) {
             return None;
         }
-        self.counts[party as usize] += 1;
-        let slot = self.free.pop().unwrap_or_else(|| {
+        self.counts[class as usize] += 1;
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(Socket::default());
             self.slots.len() as u32 - 1
         });
         let socket = &mut self.slots[slot as usize];
-        assert!(socket.phase == Phase::Free && socket.pending == 0);
-        (socket.phase, socket.party, socket.fd) = (phase, party, Some(fd));
+        assert!(socket.phase == Phase::Free && socket.pending_ops == 0);
+        (socket.phase, socket.class, socket.fd) = (phase, class, Some(fd));
         Some(slot)
     }
 
-    /// Frees a client's place if all are taken. Returns the slot of the connection that the caller must end.
+    /// Evicts a client if the client limit has been reached. Returns the slot of the evicted connection, which the caller must
+    /// close.
     pub fn evict(&mut self) -> Option<u32> {
-        if !self.is_full(Party::Client) || self.is_full(Party::Evicted) {
+        if !self.is_full(ConnClass::Client) || self.is_full(ConnClass::Evicted) {
             return None;
         }
         let slot = self.clients.evict()?.slot;
-        self.at(slot).party = Party::Evicted;
-        self.counts[Party::Client as usize] -= 1;
-        self.counts[Party::Evicted as usize] += 1;
+        self.get_mut(slot).class = ConnClass::Evicted;
+        self.counts[ConnClass::Client as usize] -= 1;
+        self.counts[ConnClass::Evicted as usize] += 1;
         Some(slot)
     }
 
     /// Closes the descriptor and frees the slot for the next generation.
     pub fn release(&mut self, slot: u32) {
         let socket = &mut self.slots[slot as usize];
-        assert!(socket.pending == 0, "the kernel still works on slot {slot}");
-        self.counts[socket.party as usize] -= 1;
-        if socket.party == Party::Client {
+        assert!(socket.pending_ops == 0, "the kernel still works on slot {slot}");
+        self.counts[socket.class as usize] -= 1;
+        if socket.class == ConnClass::Client {
             self.clients.remove(ConnId { slot, generation: socket.generation });
         }
         *socket = Socket { generation: socket.generation.wrapping_add(1), ..Socket::default() };
-        self.free.push(slot);
+        self.free_slots.push(slot);
     }
 
-    pub fn at(&mut self, slot: u32) -> &mut Socket {
+    pub fn get_mut(&mut self, slot: u32) -> &mut Socket {
         &mut self.slots[slot as usize]
     }
 
-    pub fn name(&self, slot: u32) -> ConnId {
+    pub fn conn_id(&self, slot: u32) -> ConnId {
         ConnId { slot, generation: self.slots[slot as usize].generation }
     }
 
@@ -155,11 +157,11 @@ impl Sockets {
     }
 
     /// The descriptor of an open connection.
-    pub fn open(&self, conn: ConnId) -> Option<BorrowedFd<'_>> {
-        self.find(conn).map(|slot| self.slots[slot as usize].borrowed())
+    pub fn open_fd(&self, conn: ConnId) -> Option<BorrowedFd<'_>> {
+        self.find(conn).map(|slot| self.slots[slot as usize].borrow_fd())
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (u32, &Socket)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u32, &Socket)> {
         (0..).zip(&self.slots)
     }
 }

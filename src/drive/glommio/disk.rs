@@ -7,64 +7,73 @@ use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, PAGE};
 
 use super::Executor;
-use crate::dir::fault;
+use crate::dir::disk_fault;
 
 impl Disk for Executor {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
         self.counters.disk_writes.add(1);
         self.counters.disk_write_bytes.add(block.padded().len() as u64);
-        let open = self.opener(file);
-        self.operate(async move {
+        let handle = self.open_file(file);
+        self.spawn_disk_op(async move {
             let write = async {
-                let open = open.await?;
-                let mut buffer = open.alloc_dma_buffer(block.padded().len());
+                let handle = handle.await?;
+                let mut buffer = handle.alloc_dma_buffer(block.padded().len());
                 buffer.as_bytes_mut().copy_from_slice(block.padded());
-                let moved = open.write_at(buffer, offset).await?;
-                check(moved, block.padded().len())
+                let transferred = handle.write_at(buffer, offset).await?;
+                check_transferred(transferred, block.padded().len())
             };
-            DiskEvent::Written { token, result: told("write", file, offset, write.await) }
+            DiskEvent::Written { token, result: map_disk_error("write", file, offset, write.await) }
         });
     }
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
         self.counters.disk_reads.add(1);
-        let open = self.opener(file);
-        self.operate(async move {
+        let handle = self.open_file(file);
+        self.spawn_disk_op(async move {
             let read = async {
-                let bytes = open.await?.read_at_aligned(offset, len).await?;
-                check(bytes.len(), len)?;
+                let bytes = handle.await?.read_at_aligned(offset, len).await?;
+                check_transferred(bytes.len(), len)?;
                 let mut block = BlockMut::with_capacity(len);
                 block.extend(&bytes);
                 Ok(block.freeze())
             };
-            DiskEvent::Read { token, result: told("read", file, offset, read.await) }
+            DiskEvent::Read { token, result: map_disk_error("read", file, offset, read.await) }
         });
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        self.slow.as_mut().expect("a station with a disk has a directory").create(token, file, len);
+        self.file_worker.as_mut().expect("a station with a disk has a directory").create(token, file, len);
     }
 
-    fn end(&mut self, token: u64, file: File, len: u64) {
-        self.slow.as_mut().expect("a station with a disk has a directory").end(token, file, len);
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
+        self.file_worker.as_mut().expect("a station with a disk has a directory").truncate(token, file, len);
     }
 
-    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
-        self.slow.as_mut().expect("a station with a disk has a directory").release(token, file, ranges);
+    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.file_worker
+            .as_mut()
+            .expect("a station with a disk has a directory")
+            .punch_holes(token, file, ranges);
     }
 
     fn remove(&mut self, token: u64, file: File) {
         self.files.borrow_mut().remove(&file);
-        self.slow.as_mut().expect("a station with a disk has a directory").remove(token, file);
+        self.file_worker.as_mut().expect("a station with a disk has a directory").remove(token, file);
     }
 }
 
-fn check(moved: usize, wanted: usize) -> io::Result<()> {
-    let short = || io::Error::other(format!("only {moved} of {wanted} bytes were transferred"));
-    if moved == wanted { Ok(()) } else { Err(short()) }
+fn check_transferred(transferred: usize, expected: usize) -> io::Result<()> {
+    let short_transfer =
+        || io::Error::other(format!("only {transferred} of {expected} bytes were transferred"));
+    if transferred == expected { Ok(()) } else { Err(short_transfer()) }
 }
 
-fn told<T>(operation: &'static str, file: File, offset: u64, result: io::Result<T>) -> Result<T, DiskFault> {
+fn map_disk_error<T>(
+    operation: &'static str,
+    file: File,
+    offset: u64,
+    result: io::Result<T>,
+) -> Result<T, DiskFault> {
     assert!(offset.is_multiple_of(PAGE as u64), "whole pages only");
-    result.map_err(|e| fault(operation, file, offset, e))
+    result.map_err(|e| disk_fault(operation, file, offset, e))
 }

@@ -1,5 +1,5 @@
-//! Requests of a loop to the kernel, and their completions. There are two implementations: `ring`, and `poll` for where io_uring
-//! is forbidden. They differ only in their cost.
+//! The interface through which an event loop submits I/O requests and receives completions. `ring` implements it with io_uring,
+//! and `poll` with epoll for systems that forbid io_uring. The two differ only in performance.
 
 mod buffers;
 mod poll;
@@ -9,21 +9,21 @@ mod workers;
 use std::io;
 use std::os::fd::RawFd;
 
-pub use buffers::Buffers;
-pub use poll::Poll;
+pub use buffers::BufferPool;
+pub use poll::Epoll;
 use quorate_base::Nanos;
 
-pub use self::ring::{Ring, extras, footprint, probe};
-use crate::setup::Setup;
+pub use self::ring::{Ring, footprint, optional_features, probe};
+use crate::setup::LoopSetup;
 use crate::socket::RawAddr;
 
 /// The kind of request that a completion belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum RequestKind {
     /// The loop ignores the completion.
     Ignored,
-    Bell,
+    Wake,
     Accept,
     Receive,
     Send,
@@ -32,99 +32,99 @@ pub enum Kind {
     Datagrams,
 }
 
-const KINDS: [Kind; 8] = [
-    Kind::Ignored,
-    Kind::Bell,
-    Kind::Accept,
-    Kind::Receive,
-    Kind::Send,
-    Kind::Connect,
-    Kind::Disk,
-    Kind::Datagrams,
+const KINDS: [RequestKind; 8] = [
+    RequestKind::Ignored,
+    RequestKind::Wake,
+    RequestKind::Accept,
+    RequestKind::Receive,
+    RequestKind::Send,
+    RequestKind::Connect,
+    RequestKind::Disk,
+    RequestKind::Datagrams,
 ];
 
-/// Identifies a request in the kernel's queues.
-fn tag(kind: Kind, slot: u32) -> u64 {
+/// Encodes the user data that identifies a request to the kernel. The upper 32 bits hold the kind and the lower 32 bits the slot.
+fn encode_tag(kind: RequestKind, slot: u32) -> u64 {
     (kind as u64) << 32 | u64::from(slot)
 }
 
-fn untag(data: u64) -> (Kind, u32) {
+fn decode_tag(data: u64) -> (RequestKind, u32) {
     (KINDS[(data >> 32) as usize], data as u32)
 }
 
 #[derive(Clone, Copy)]
 pub enum Request {
-    /// Accepts connections until it fails, with a completion for each.
+    /// Multishot accept. Produces one completion per connection until an error occurs.
     Accept,
-    /// Receives until it fails, into the loop's buffers.
+    /// Multishot receive into the loop's buffer pool. Continues until an error occurs or the stream ends.
     Receive,
     /// Reports that datagrams have arrived at a socket, which other loops may share.
     Datagrams,
-    /// `is_short`: the socket's buffer most probably has room, so the completion need not wake the loop.
+    /// `is_short` means that the data very likely fits in the socket's send buffer, so the completion need not wake the loop.
     Send {
-        from: *const u8,
+        buf: *const u8,
         len: usize,
         is_short: bool,
     },
     Connect {
-        to: *const RawAddr,
+        address: *const RawAddr,
     },
     Read {
-        into: *mut u8,
+        buf: *mut u8,
         len: usize,
-        at: u64,
+        offset: u64,
     },
     /// The file was opened with `O_DSYNC`, so a completed write is on stable media.
     Write {
-        from: *const u8,
+        buf: *const u8,
         len: usize,
-        at: u64,
+        offset: u64,
     },
-    /// The same for bytes from several places.
-    WriteAll {
-        from: *const libc::iovec,
+    /// Like `Write`, but gathers the data from several buffers.
+    WriteVectored {
+        iovecs: *const libc::iovec,
         count: usize,
-        at: u64,
+        offset: u64,
     },
 }
 
-/// A completion.
 #[derive(Clone, Copy, Debug)]
-pub struct Done {
-    pub kind: Kind,
+pub struct Completion {
+    pub kind: RequestKind,
     pub slot: u32,
     /// The number of bytes, a descriptor, or a negative error code.
     pub result: i32,
-    /// The request continues.
-    pub more: bool,
+    /// The request is still active and will produce more completions.
+    pub has_more: bool,
     /// The buffer that holds received bytes.
-    pub buffer: Option<u16>,
+    pub buffer_id: Option<u16>,
 }
 
 pub trait Kernel {
     /// Queues a request. It starts with the next call of any other method except `cancel`.
     ///
     /// # Safety
-    /// The descriptor must stay open, and the memory that the request points to in place, until its last completion has been
-    /// reaped.
-    unsafe fn ask(&mut self, fd: RawFd, slot: u32, request: Request);
-    /// Makes a request end soon. Its last completion still comes.
-    fn cancel(&mut self, kind: Kind, slot: u32);
+    /// The descriptor must stay open, and the memory that the request points to must stay valid, until the request's last
+    /// completion has been reaped.
+    unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request);
+    /// Cancels a request asynchronously. Its final completion is still delivered.
+    fn cancel(&mut self, kind: RequestKind, slot: u32);
     /// Submits the queued requests, if there are any.
-    fn start(&mut self);
-    /// The same, and lets the kernel finish what it can without waiting.
+    fn submit_queued(&mut self);
+    /// Submits the queued requests and polls for completions without blocking.
     fn submit(&mut self);
-    /// The same, and sleeps until a completion, the doorbell, or the end of `wait`.
-    fn park(&mut self, wait: Nanos);
-    /// The same, but completions of short sends alone do not end the sleep.
-    fn park_past_prompt(&mut self, wait: Nanos);
-    /// The same, but sleeps until there are `count` completions or `wait` is over.
-    fn gather(&mut self, count: usize, wait: Nanos);
-    /// Moves all completions into `into`.
-    fn reap(&mut self, buffers: &mut Buffers, into: &mut Vec<Done>);
-    /// Cancels all requests and waits for their end: afterwards the kernel does not use the loop's memory.
+    /// Submits the queued requests and sleeps until a completion arrives, the waker fires or `timeout` expires.
+    fn park(&mut self, timeout: Nanos);
+    /// Like `park`, but completions of short sends alone do not end the sleep.
+    fn park_ignoring_short_sends(&mut self, timeout: Nanos);
+    /// Like `park`, but sleeps until there are `count` completions or `timeout` expires.
+    fn park_for_count(&mut self, count: usize, timeout: Nanos);
+    /// Appends all available completions to `completions`.
+    fn reap(&mut self, buffers: &mut BufferPool, completions: &mut Vec<Completion>);
+    /// Cancels all requests and waits for them to finish. Afterwards the kernel no longer accesses the loop's memory.
     fn drain(&mut self);
 }
 
-/// Opens a `Kernel` and the buffers that it fills. Call it on the thread that uses them. The kernel must be dropped first.
-pub type Open = fn(&Setup) -> io::Result<(Buffers, Box<dyn Kernel>)>;
+/// Opens a `Kernel` and its receive buffers. Must be called on the thread that uses them. The `Kernel` must be dropped before the
+/// buffers.
+pub type OpenFn = fn(&LoopSetup) -> io::Result<(BufferPool, Box<dyn Kernel>)>;

@@ -1,5 +1,5 @@
-//! The kernel through epoll, for where io_uring is forbidden. Sockets are used when they are ready, and `workers` use the files.
-//! It costs a system call for each receive and each send.
+//! The epoll backend, for systems that forbid io_uring. Socket I/O is driven by readiness, and file I/O runs on the threads of
+//! `workers`. Each receive and each send costs one system call.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
@@ -13,314 +13,351 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::{Errno, ioctl_fionbio};
 use rustix::net::{RecvFlags, SendFlags, SocketFlags, accept_with, recv, send, sockopt};
 
-use super::buffers::{BUFFER, Buffers};
-use super::workers::{Job, Workers};
-use super::{Done, Kernel, Kind, Request, tag, untag};
-use crate::setup::Setup;
+use super::buffers::{BUFFER_BYTES, BufferPool};
+use super::workers::{DiskWorkers, Job};
+use super::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
+use crate::setup::LoopSetup;
 use crate::socket;
 
 /// The maximum number of connections accepted from one listener in a row.
-const ACCEPTS: usize = 8;
+const ACCEPT_BATCH_MAX: usize = 8;
 
-/// The requests under way on a socket, by the loop's slot.
+/// The requests in flight on one socket.
 #[derive(Default)]
-struct Socket {
+struct SocketState {
     fd: RawFd,
-    receiving: bool,
-    connecting: bool,
-    sending: Option<Sending>,
+    is_receiving: bool,
+    is_connecting: bool,
+    pending_send: Option<PendingSend>,
     /// The events that epoll watches for.
-    watched: EventFlags,
+    interest: EventFlags,
 }
 
-struct Sending {
-    from: *const u8,
+struct PendingSend {
+    buf: *const u8,
     len: usize,
     sent: usize,
     is_short: bool,
     /// The socket's buffer is full.
-    waits: bool,
+    is_blocked: bool,
 }
 
-pub struct Poll {
+pub struct Epoll {
     epoll: OwnedFd,
-    /// At most one per buffer. With more events, the same sockets at the end would get no buffer again and again.
+    /// Holds at most one event per receive buffer. With more events, the sockets at the end of the list would be starved of
+    /// buffers.
     events: Vec<epoll::Event>,
-    sockets: Vec<Socket>,
-    /// By the number of the listener.
+    sockets: Vec<SocketState>,
+    /// Indexed by listener number.
     listeners: Vec<RawFd>,
-    /// Slots with new sends.
+    /// Slots with a queued send that has not been attempted yet.
     sends: Vec<u32>,
     jobs: Vec<Job>,
-    workers: Option<Workers>,
-    done: Vec<Done>,
-    /// `done` has more than completions of short sends.
-    has_news: bool,
-    /// `epoll_pwait2` works. Linux before 5.11 lacks it, and the filters of older container runtimes refuse it.
-    has_nanoseconds: bool,
+    workers: Option<DiskWorkers>,
+    completions: Vec<Completion>,
+    /// `completions` contains something other than completions of short sends.
+    has_events: bool,
+    /// Whether `epoll_pwait2` is available. Linux before 5.11 lacks it, and the seccomp filters of older container runtimes block
+    /// it.
+    has_pwait2: bool,
     counters: Arc<LoopCounters>,
 }
 
 /// # Safety
 /// The descriptor must stay open until the borrow ends.
-unsafe fn borrow<'a>(fd: RawFd) -> BorrowedFd<'a> {
-    // SAFETY: the caller guarantees it.
+unsafe fn borrow_fd<'a>(fd: RawFd) -> BorrowedFd<'a> {
+    // SAFETY: the caller keeps the descriptor open.
     unsafe { BorrowedFd::borrow_raw(fd) }
 }
 
-impl Poll {
-    pub fn open(setup: &Setup) -> io::Result<(Buffers, Box<dyn Kernel>)> {
+impl Epoll {
+    pub fn open(setup: &LoopSetup) -> io::Result<(BufferPool, Box<dyn Kernel>)> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        // SAFETY: the bell outlives this call. It is watched edge-triggered, so its count need not be read.
-        let bell = unsafe { borrow(setup.bell.fd()) };
-        let data = EventData::new_u64(tag(Kind::Bell, 0));
-        epoll::add(&epoll, bell, data, EventFlags::IN | EventFlags::ET)?;
+        // SAFETY: the waker outlives this call. It is registered edge-triggered, so its counter need not be read.
+        let waker = unsafe { borrow_fd(setup.waker.fd()) };
+        let data = EventData::new_u64(encode_tag(RequestKind::Wake, 0));
+        epoll::add(&epoll, waker, data, EventFlags::IN | EventFlags::ET)?;
         let workers = match setup.dir {
-            Some(_) => Some(Workers::start(setup.bell.clone())?),
+            Some(_) => Some(DiskWorkers::start(setup.waker.clone())?),
             None => None,
         };
-        let poll = Poll {
+        let poll = Epoll {
             epoll,
-            events: Vec::with_capacity(setup.buffers.into()),
+            events: Vec::with_capacity(setup.buffer_count.into()),
             sockets: Vec::new(),
             listeners: Vec::new(),
             sends: Vec::new(),
             jobs: Vec::new(),
             workers,
-            done: Vec::new(),
-            has_news: false,
-            has_nanoseconds: true,
+            completions: Vec::new(),
+            has_events: false,
+            has_pwait2: true,
             counters: setup.counters.clone(),
         };
-        Ok((Buffers::new(setup.buffers), Box::new(poll)))
+        Ok((BufferPool::new(setup.buffer_count), Box::new(poll)))
     }
 
-    fn socket(&mut self, slot: u32) -> &mut Socket {
+    fn socket(&mut self, slot: u32) -> &mut SocketState {
         let slot = slot as usize;
         if slot >= self.sockets.len() {
-            self.sockets.resize_with(slot + 1, Socket::default);
+            self.sockets.resize_with(slot + 1, SocketState::default);
         }
         &mut self.sockets[slot]
     }
 
-    fn tell(&mut self, kind: Kind, slot: u32, result: i32) {
-        self.has_news = true;
-        self.done.push(Done { kind, slot, result, more: false, buffer: None });
+    fn complete(&mut self, kind: RequestKind, slot: u32, result: i32) {
+        self.has_events = true;
+        self.completions.push(Completion { kind, slot, result, has_more: false, buffer_id: None });
     }
 
-    /// Makes epoll report only what the loop waits for. It would otherwise report an ended connection again and again.
-    fn watch(&mut self, slot: u32) {
+    /// Registers only the events that pending requests wait for. Otherwise epoll would report a closed connection repeatedly.
+    fn update_interest(&mut self, slot: u32) {
         let socket = self.socket(slot);
-        let mut wanted = EventFlags::empty();
-        wanted.set(EventFlags::IN, socket.receiving);
-        wanted.set(EventFlags::OUT, socket.connecting || socket.sending.as_ref().is_some_and(|s| s.waits));
-        let watched = std::mem::replace(&mut socket.watched, wanted);
-        if wanted == watched {
+        let mut new_interest = EventFlags::empty();
+        new_interest.set(EventFlags::IN, socket.is_receiving);
+        new_interest.set(
+            EventFlags::OUT,
+            socket.is_connecting || socket.pending_send.as_ref().is_some_and(|pending| pending.is_blocked),
+        );
+        let old_interest = std::mem::replace(&mut socket.interest, new_interest);
+        if new_interest == old_interest {
             return;
         }
-        // SAFETY: the descriptor is open while a request is under way, and just after.
-        let (fd, data) = (unsafe { borrow(socket.fd) }, EventData::new_u64(tag(Kind::Receive, slot)));
-        let told = if wanted.is_empty() {
+        // SAFETY: the descriptor stays open until the completions of its requests have been reaped.
+        let (fd, data) =
+            (unsafe { borrow_fd(socket.fd) }, EventData::new_u64(encode_tag(RequestKind::Receive, slot)));
+        let result = if new_interest.is_empty() {
             epoll::delete(&self.epoll, fd)
-        } else if watched.is_empty() {
-            epoll::add(&self.epoll, fd, data, wanted)
+        } else if old_interest.is_empty() {
+            epoll::add(&self.epoll, fd, data, new_interest)
         } else {
-            epoll::modify(&self.epoll, fd, data, wanted)
+            epoll::modify(&self.epoll, fd, data, new_interest)
         };
-        if let Err(why) = told {
-            // Out of memory, or too many watches for this user. Requests that wait for an event would wait forever.
-            self.socket(slot).watched = EventFlags::empty();
-            self.give_up(slot, -why.raw_os_error());
+        if let Err(error) = result {
+            // The kernel is out of memory, or the user has too many epoll watches. Fail the pending requests, which would
+            // otherwise wait forever.
+            self.socket(slot).interest = EventFlags::empty();
+            self.fail_pending(slot, -error.raw_os_error());
         }
     }
 
-    fn give_up(&mut self, slot: u32, result: i32) {
+    fn fail_pending(&mut self, slot: u32, result: i32) {
         let socket = self.socket(slot);
-        let (receiving, connecting) =
-            (std::mem::take(&mut socket.receiving), std::mem::take(&mut socket.connecting));
-        let sending = socket.sending.take_if(|sending| sending.waits).is_some();
-        let ended = [(receiving, Kind::Receive), (connecting, Kind::Connect), (sending, Kind::Send)];
-        ended.iter().filter(|(was, _)| *was).for_each(|(_, kind)| self.tell(*kind, slot, result));
+        let (is_receiving, is_connecting) =
+            (std::mem::take(&mut socket.is_receiving), std::mem::take(&mut socket.is_connecting));
+        let is_sending = socket.pending_send.take_if(|is_sending| is_sending.is_blocked).is_some();
+        let requests = [
+            (is_receiving, RequestKind::Receive),
+            (is_connecting, RequestKind::Connect),
+            (is_sending, RequestKind::Send),
+        ];
+        requests
+            .iter()
+            .filter(|(was_pending, _)| *was_pending)
+            .for_each(|(_, kind)| self.complete(*kind, slot, result));
     }
 
     fn try_send(&mut self, slot: u32) {
         let socket = self.socket(slot);
-        let Some(sending) = &mut socket.sending else { return };
-        let waited = sending.waits;
+        let Some(pending_send) = &mut socket.pending_send else { return };
+        let was_blocked = pending_send.is_blocked;
         let result = loop {
-            // SAFETY: descriptor and bytes stay in place until the completion.
+            // SAFETY: the descriptor and the buffer stay valid until the send completes.
             let (fd, rest) = unsafe {
-                let rest = slice::from_raw_parts(sending.from.add(sending.sent), sending.len - sending.sent);
-                (borrow(socket.fd), rest)
+                let rest = slice::from_raw_parts(
+                    pending_send.buf.add(pending_send.sent),
+                    pending_send.len - pending_send.sent,
+                );
+                (borrow_fd(socket.fd), rest)
             };
             match send(fd, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-                Ok(sent) if sent == rest.len() => break sending.len as i32,
-                Ok(sent) => sending.sent += sent,
+                Ok(sent) if sent == rest.len() => break pending_send.len as i32,
+                Ok(sent) => pending_send.sent += sent,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
-                    sending.waits = true;
-                    return self.watch(slot);
+                    pending_send.is_blocked = true;
+                    return self.update_interest(slot);
                 }
-                Err(why) => break -why.raw_os_error(),
+                Err(error) => break -error.raw_os_error(),
             }
         };
-        let is_prompt = sending.is_short && result > 0 && !waited;
-        socket.sending = None;
-        let had_news = self.has_news;
-        self.tell(Kind::Send, slot, result);
-        self.has_news = had_news || !is_prompt;
-        if waited {
-            self.watch(slot);
+        let is_immediate = pending_send.is_short && result > 0 && !was_blocked;
+        socket.pending_send = None;
+        let had_events = self.has_events;
+        self.complete(RequestKind::Send, slot, result);
+        self.has_events = had_events || !is_immediate;
+        if was_blocked {
+            self.update_interest(slot);
         }
     }
 
-    fn try_receive(&mut self, slot: u32, buffers: &mut Buffers, share: usize) {
-        // SAFETY: the descriptor is open while a receive is under way.
-        let fd = unsafe { borrow(self.socket(slot).fd) };
-        for _ in 0..share {
+    fn try_receive(&mut self, slot: u32, buffers: &mut BufferPool, max_buffers: usize) {
+        // SAFETY: the descriptor stays open while a receive is in flight.
+        let fd = unsafe { borrow_fd(self.socket(slot).fd) };
+        for _ in 0..max_buffers {
             let Some(id) = buffers.take() else { return };
-            let received = recv(fd, buffers.room(id), RecvFlags::DONTWAIT);
+            let received = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
             if let Ok((len @ 1.., _)) = received {
-                let (kind, result, buffer) = (Kind::Receive, len as i32, Some(id));
-                self.done.push(Done { kind, slot, result, more: true, buffer });
-                if len < BUFFER {
+                let (kind, result, buffer) = (RequestKind::Receive, len as i32, Some(id));
+                self.completions.push(Completion { kind, slot, result, has_more: true, buffer_id: buffer });
+                if len < BUFFER_BYTES {
                     return;
                 }
                 continue;
             }
-            buffers.give_back(id);
+            buffers.release(id);
             let result = match received {
                 Err(Errno::AGAIN | Errno::INTR) => return,
-                Err(why) => -why.raw_os_error(),
+                Err(error) => -error.raw_os_error(),
                 Ok(_) => 0,
             };
-            self.socket(slot).receiving = false;
-            self.tell(Kind::Receive, slot, result);
-            return self.watch(slot);
+            self.socket(slot).is_receiving = false;
+            self.complete(RequestKind::Receive, slot, result);
+            return self.update_interest(slot);
         }
     }
 
     fn try_accept(&mut self, listener: u32) {
         // SAFETY: listeners are open as long as their loop runs.
-        let fd = unsafe { borrow(self.listeners[listener as usize]) };
-        for _ in 0..ACCEPTS {
+        let fd = unsafe { borrow_fd(self.listeners[listener as usize]) };
+        for _ in 0..ACCEPT_BATCH_MAX {
             match accept_with(fd, SocketFlags::CLOEXEC) {
-                Ok(taken) => {
-                    let (kind, result) = (Kind::Accept, taken.into_raw_fd());
-                    self.done.push(Done { kind, slot: listener, result, more: true, buffer: None });
+                Ok(accepted) => {
+                    let (kind, result) = (RequestKind::Accept, accepted.into_raw_fd());
+                    self.completions.push(Completion {
+                        kind,
+                        slot: listener,
+                        result,
+                        has_more: true,
+                        buffer_id: None,
+                    });
                 }
                 Err(Errno::AGAIN) => return, // Another loop has taken the connection.
-                Err(why) => {
+                Err(error) => {
                     let _ = epoll::delete(&self.epoll, fd);
-                    return self.tell(Kind::Accept, listener, -why.raw_os_error());
+                    return self.complete(RequestKind::Accept, listener, -error.raw_os_error());
                 }
             }
         }
     }
 
-    fn look(&mut self, wait: Nanos) {
+    fn poll_events(&mut self, timeout: Nanos) {
         self.counters.enters.add(1);
-        let span =
-            Timespec { tv_sec: (wait.0 / 1_000_000_000) as i64, tv_nsec: (wait.0 % 1_000_000_000) as _ };
-        let span = (wait != Nanos::MAX).then_some(&span);
-        let mut looked = Err(Errno::NOSYS);
-        if self.has_nanoseconds {
-            looked = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), span);
+        let timespec = Timespec {
+            tv_sec: (timeout.0 / 1_000_000_000) as i64,
+            tv_nsec: (timeout.0 % 1_000_000_000) as _,
+        };
+        let timespec = (timeout != Nanos::MAX).then_some(&timespec);
+        let mut result = Err(Errno::NOSYS);
+        if self.has_pwait2 {
+            result = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), timespec);
         }
-        if matches!(looked, Err(Errno::NOSYS | Errno::PERM)) {
-            self.has_nanoseconds = false;
-            looked = self.look_in_milliseconds(wait);
+        if matches!(result, Err(Errno::NOSYS | Errno::PERM)) {
+            self.has_pwait2 = false;
+            result = self.poll_events_ms(timeout);
         }
-        assert!(matches!(looked, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {looked:?}");
+        assert!(matches!(result, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {result:?}");
     }
 
-    /// rustix offers only one of the two system calls in a build.
-    fn look_in_milliseconds(&mut self, wait: Nanos) -> Result<usize, Errno> {
+    /// Fallback to `epoll_wait`, with millisecond resolution. Uses libc because a build of rustix offers only one of the two
+    /// system calls.
+    fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
-        let millis = i32::try_from(wait.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
-        let room = self.events.spare_capacity_mut();
-        // SAFETY: an `Event` has the layout of the kernel's, and the kernel writes at most `room.len()` of them.
+        let millis = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
+        let spare_capacity = self.events.spare_capacity_mut();
+        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `spare_capacity.len()` entries.
         let count = unsafe {
-            libc::epoll_wait(self.epoll.as_raw_fd(), room.as_mut_ptr().cast(), room.len() as i32, millis)
+            libc::epoll_wait(
+                self.epoll.as_raw_fd(),
+                spare_capacity.as_mut_ptr().cast(),
+                spare_capacity.len() as i32,
+                millis,
+            )
         };
-        let failure = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
-        let count = usize::try_from(count).map_err(failure)?;
-        // SAFETY: the kernel has initialised this many more.
+        let last_error = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
+        let count = usize::try_from(count).map_err(last_error)?;
+        // SAFETY: the kernel has initialised `count` more entries.
         unsafe { self.events.set_len(self.events.len() + count) };
         Ok(count)
     }
 }
 
-impl Kernel for Poll {
-    unsafe fn ask(&mut self, fd: RawFd, slot: u32, request: Request) {
+impl Kernel for Epoll {
+    unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request) {
         match request {
             Request::Accept => {
-                // SAFETY: the caller guarantees it.
-                let listener = unsafe { borrow(fd) };
-                let number = slot as usize;
-                self.listeners.resize(self.listeners.len().max(number + 1), fd);
-                self.listeners[number] = fd;
+                // SAFETY: the caller keeps the descriptor open.
+                let listener = unsafe { borrow_fd(fd) };
+                let index = slot as usize;
+                self.listeners.resize(self.listeners.len().max(index + 1), fd);
+                self.listeners[index] = fd;
                 // The kernel wakes only one of the loops that share a listener.
-                let (data, flags) = (tag(Kind::Accept, slot), EventFlags::IN | EventFlags::EXCLUSIVE);
-                let added = ioctl_fionbio(listener, true)
+                let (data, flags) =
+                    (encode_tag(RequestKind::Accept, slot), EventFlags::IN | EventFlags::EXCLUSIVE);
+                let result = ioctl_fionbio(listener, true)
                     .and_then(|()| epoll::add(&self.epoll, listener, EventData::new_u64(data), flags));
-                if let Err(why) = added {
-                    self.tell(Kind::Accept, slot, -why.raw_os_error());
+                if let Err(error) = result {
+                    self.complete(RequestKind::Accept, slot, -error.raw_os_error());
                 }
             }
             Request::Datagrams => {
-                let data = EventData::new_u64(tag(Kind::Datagrams, slot));
-                // SAFETY: the caller guarantees it.
-                let added = epoll::add(
+                let data = EventData::new_u64(encode_tag(RequestKind::Datagrams, slot));
+                // SAFETY: the caller keeps the descriptor open.
+                let result = epoll::add(
                     &self.epoll,
-                    unsafe { borrow(fd) },
+                    unsafe { borrow_fd(fd) },
                     data,
                     EventFlags::IN | EventFlags::EXCLUSIVE,
                 );
-                if let Err(why) = added {
-                    self.tell(Kind::Datagrams, slot, -why.raw_os_error());
+                if let Err(error) = result {
+                    self.complete(RequestKind::Datagrams, slot, -error.raw_os_error());
                 }
             }
             Request::Receive => {
                 let socket = self.socket(slot);
-                (socket.fd, socket.receiving) = (fd, true);
-                self.watch(slot);
+                (socket.fd, socket.is_receiving) = (fd, true);
+                self.update_interest(slot);
             }
-            Request::Send { from, len, is_short } => {
+            Request::Send { buf, len, is_short } => {
                 let socket = self.socket(slot);
                 socket.fd = fd;
-                socket.sending = Some(Sending { from, len, sent: 0, is_short, waits: false });
+                socket.pending_send = Some(PendingSend { buf, len, sent: 0, is_short, is_blocked: false });
                 self.sends.push(slot);
             }
-            Request::Connect { to } => {
-                // SAFETY: the caller guarantees it.
-                let begun = unsafe { socket::begin_to_connect(borrow(fd), &*to) };
-                if let Err(why) = begun {
-                    return self.tell(Kind::Connect, slot, -why.raw_os_error().unwrap_or(libc::EIO));
+            Request::Connect { address } => {
+                // SAFETY: the caller keeps the descriptor open and `address` valid.
+                let result = unsafe { socket::start_connect(borrow_fd(fd), &*address) };
+                if let Err(error) = result {
+                    return self.complete(
+                        RequestKind::Connect,
+                        slot,
+                        -error.raw_os_error().unwrap_or(libc::EIO),
+                    );
                 }
                 let socket = self.socket(slot);
-                (socket.fd, socket.connecting) = (fd, true);
-                self.watch(slot);
+                (socket.fd, socket.is_connecting) = (fd, true);
+                self.update_interest(slot);
             }
-            Request::Read { .. } | Request::Write { .. } | Request::WriteAll { .. } => {
+            Request::Read { .. } | Request::Write { .. } | Request::WriteVectored { .. } => {
                 self.jobs.push(Job { fd, slot, request })
             }
         }
     }
 
-    fn cancel(&mut self, kind: Kind, slot: u32) {
+    fn cancel(&mut self, kind: RequestKind, slot: u32) {
         let socket = self.socket(slot);
-        let wanted = if kind == Kind::Connect { &mut socket.connecting } else { &mut socket.receiving };
-        if std::mem::take(wanted) {
-            self.tell(kind, slot, -libc::ECANCELED);
-            self.watch(slot);
+        let is_active =
+            if kind == RequestKind::Connect { &mut socket.is_connecting } else { &mut socket.is_receiving };
+        if std::mem::take(is_active) {
+            self.complete(kind, slot, -libc::ECANCELED);
+            self.update_interest(slot);
         }
     }
 
-    /// Starts with the disk: the workers are busy while bytes are sent.
-    fn start(&mut self) {
+    /// Submits disk jobs first, so that the workers run in parallel with the sends.
+    fn submit_queued(&mut self) {
         if let Some(workers) = self.workers.as_ref().filter(|_| !self.jobs.is_empty()) {
-            workers.take(&mut self.jobs);
+            workers.submit(&mut self.jobs);
         }
         let mut sends = std::mem::take(&mut self.sends);
         sends.drain(..).for_each(|slot| self.try_send(slot));
@@ -328,69 +365,81 @@ impl Kernel for Poll {
     }
 
     fn submit(&mut self) {
-        self.start();
-        self.look(Nanos(0));
+        self.submit_queued();
+        self.poll_events(Nanos(0));
     }
 
-    fn park(&mut self, wait: Nanos) {
-        self.start();
+    fn park(&mut self, timeout: Nanos) {
+        self.submit_queued();
         self.counters.parks.add(1);
-        self.look(if self.done.is_empty() { wait } else { Nanos(0) });
+        self.poll_events(if self.completions.is_empty() { timeout } else { Nanos(0) });
     }
 
-    fn park_past_prompt(&mut self, wait: Nanos) {
-        self.start();
+    fn park_ignoring_short_sends(&mut self, timeout: Nanos) {
+        self.submit_queued();
         self.counters.parks.add(1);
-        self.look(if self.has_news { Nanos(0) } else { wait });
+        self.poll_events(if self.has_events { Nanos(0) } else { timeout });
     }
 
-    /// Epoll would wake for the first event, so this sleeps first.
-    fn gather(&mut self, _: usize, wait: Nanos) {
-        self.start();
+    /// Sleeps for the whole timeout before polling, because epoll would return at the first event.
+    fn park_for_count(&mut self, _: usize, timeout: Nanos) {
+        self.submit_queued();
         self.counters.parks.add(1);
-        std::thread::sleep(std::time::Duration::from_nanos(wait.0));
-        self.look(Nanos(0));
+        std::thread::sleep(std::time::Duration::from_nanos(timeout.0));
+        self.poll_events(Nanos(0));
     }
 
-    fn reap(&mut self, buffers: &mut Buffers, into: &mut Vec<Done>) {
+    fn reap(&mut self, buffers: &mut BufferPool, completions: &mut Vec<Completion>) {
         let mut events = std::mem::take(&mut self.events);
-        let share = events.capacity() / events.len().max(1);
+        // Divide the receive buffers evenly among the ready sockets. The capacity of `events` is the number of buffers.
+        let max_buffers = events.capacity() / events.len().max(1);
         for event in events.drain(..) {
-            let ((kind, slot), flags) = (untag(event.data.u64()), event.flags);
+            let ((kind, slot), flags) = (decode_tag(event.data.u64()), event.flags);
             match kind {
-                Kind::Accept => self.try_accept(slot),
-                Kind::Receive => {
+                RequestKind::Accept => self.try_accept(slot),
+                RequestKind::Receive => {
                     let socket = self.socket(slot);
-                    if flags != EventFlags::IN && std::mem::take(&mut socket.connecting) {
-                        // SAFETY: the descriptor is open while a dial is under way.
-                        let fate = sockopt::socket_error(unsafe { borrow(socket.fd) }).and_then(|fate| fate);
-                        self.tell(Kind::Connect, slot, fate.map_or_else(|why| -why.raw_os_error(), |()| 0));
-                        self.watch(slot);
+                    if flags != EventFlags::IN && std::mem::take(&mut socket.is_connecting) {
+                        // SAFETY: the descriptor stays open while a connect is in flight.
+                        let result =
+                            sockopt::socket_error(unsafe { borrow_fd(socket.fd) }).and_then(|result| result);
+                        self.complete(
+                            RequestKind::Connect,
+                            slot,
+                            result.map_or_else(|error| -error.raw_os_error(), |()| 0),
+                        );
+                        self.update_interest(slot);
                         continue;
                     }
                     if flags != EventFlags::IN {
                         self.try_send(slot);
                     }
-                    if flags != EventFlags::OUT && self.socket(slot).receiving {
-                        self.try_receive(slot, buffers, share);
+                    if flags != EventFlags::OUT && self.socket(slot).is_receiving {
+                        self.try_receive(slot, buffers, max_buffers);
                     }
                 }
-                Kind::Datagrams => {
-                    self.done.push(Done { kind, slot, result: 0, more: true, buffer: None });
+                RequestKind::Datagrams => {
+                    self.completions.push(Completion {
+                        kind,
+                        slot,
+                        result: 0,
+                        has_more: true,
+                        buffer_id: None,
+                    });
                 }
-                _ => {} // The bell has woken the loop, which is all it should do.
+                _ => {} // A waker event needs no handling.
             }
         }
         self.events = events;
         if let Some(workers) = &self.workers {
-            workers.reap(&mut self.done);
+            workers.reap(&mut self.completions);
         }
-        self.has_news = false;
-        into.append(&mut self.done);
+        self.has_events = false;
+        completions.append(&mut self.completions);
     }
 
     fn drain(&mut self) {
-        self.start();
+        self.submit_queued();
         self.workers = None;
     }
 }

@@ -1,5 +1,5 @@
-//! The kernel through io_uring: one ring serves the sockets, the log writes and the doorbell of one thread. One system call
-//! submits all queued requests and waits for completions.
+//! The io_uring backend. One ring serves the sockets, the log writes and the waker of one thread. A single system call submits
+//! all queued requests and waits for completions.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -10,154 +10,166 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use quorate_base::Nanos;
 use quorate_observe::LoopCounters;
 
-use super::buffers::{Buffers, GROUP};
-use super::{Done, Kernel, Kind, Request, tag, untag};
-use crate::bell::Doorbell;
-use crate::setup::Setup;
+use super::buffers::{BufferPool, GROUP_ID};
+use super::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
+use crate::setup::LoopSetup;
+use crate::waker::LoopWaker;
 
 /// The length of the submission queue. A full queue costs an extra system call; a turn over 200 connections fits.
-const SUBMISSIONS: u32 = 256;
+const SQ_ENTRIES: u32 = 256;
 
-/// The length of the completion queue. The kernel stores more completions without loss, but with an allocation for each. An event
-/// for thousands of watchers causes as many sends, which complete as they are submitted.
-const COMPLETIONS: u32 = 2048;
+/// The length of the completion queue. On overflow the kernel loses no completions, but allocates memory for each. An event with
+/// thousands of watchers causes thousands of sends, which complete during submission.
+const CQ_ENTRIES: u32 = 2048;
 
-/// After this time any completion ends the sleep, also that of a send. So an event waits at most this long for a send that was
-/// expected to complete at once and did not. It is longer than a timer tick: a shorter time would have to be programmed into the
-/// hardware timer before every sleep.
-const OVERDUE_US: u32 = 5_000;
+/// After this time any completion ends the sleep, even that of a short send. This bounds the delay of other events when a send
+/// unexpectedly blocks. The value exceeds a timer tick, because a shorter time would reprogram the hardware timer before every
+/// sleep.
+const MIN_WAIT_US: u32 = 5_000;
 
-/// The size of the two queues: 64 bytes per request, 16 per completion, and two pages of heads.
-const QUEUES: usize = SUBMISSIONS as usize * 64 + COMPLETIONS as usize * 16 + 8192;
+/// The size of the two queues: 64 bytes per request, 16 per completion, and two pages of headers.
+const QUEUE_BYTES: usize = SQ_ENTRIES as usize * 64 + CQ_ENTRIES as usize * 16 + 8192;
 
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
 
 /// The memory that a loop with `count` receive buffers registers or locks: buffers and both queues.
 pub const fn footprint(count: u16) -> usize {
-    Buffers::footprint(count) + QUEUES
+    BufferPool::footprint(count) + QUEUE_BYTES
 }
 
-/// Checks that this machine supports all that a ring needs.
+/// Checks that this machine supports the io_uring features that `Ring` requires.
 pub fn probe() -> io::Result<()> {
-    let buffers = Buffers::new(1);
-    let ring = Ring::new(Doorbell::new()?, Arc::default())?;
+    let buffers = BufferPool::new(1);
+    let ring = Ring::new(LoopWaker::new()?, Arc::default())?;
     buffers.register(&ring.ring)
 }
 
-/// Features of newer kernels that make a loop cheaper: their names, the first release with them, and whether this kernel has
-/// them.
-pub fn extras() -> [(&'static str, &'static str, bool); 2] {
-    let relents = newest().build(SUBMISSIONS).map(|ring| ring.params().is_feature_min_timeout());
+/// Returns the optional kernel features that speed up an event loop, as (name, first Linux release, available here).
+pub fn optional_features() -> [(&'static str, &'static str, bool); 2] {
+    let has_min_timeout =
+        full_featured_builder().build(SQ_ENTRIES).map(|ring| ring.params().is_feature_min_timeout());
     [
-        ("completions without interrupts", "6.1", relents.is_ok()),
-        ("waits for several completions", "6.12", relents.unwrap_or(false)),
+        ("completions without interrupts", "6.1", has_min_timeout.is_ok()),
+        ("waits for several completions", "6.12", has_min_timeout.unwrap_or(false)),
     ]
 }
 
 pub struct Ring {
     ring: IoUring,
-    /// Requests whose last completion has not come yet.
+    /// The number of requests whose final completion has not been reaped.
     pending: usize,
-    /// Sends since the last `reap` that should complete as they are submitted.
-    prompt: usize,
-    /// The kernel can wait for several completions, and after a while for only one: since 6.12.
-    can_relent: bool,
-    bell: Arc<Doorbell>,
-    /// The kernel writes the doorbell's count here.
-    rung: Box<u64>,
+    /// The number of sends since the last `reap` that are expected to complete during submission.
+    short_sends: usize,
+    /// The kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12), which waits for several completions at first and for any one
+    /// after a minimum time.
+    has_min_timeout: bool,
+    waker: Arc<LoopWaker>,
+    /// The buffer into which the kernel reads the waker's eventfd counter.
+    wake_count: Box<u64>,
     counters: Arc<LoopCounters>,
 }
 
 impl Ring {
-    pub fn open(setup: &Setup) -> io::Result<(Buffers, Box<dyn Kernel>)> {
-        let buffers = Buffers::new(setup.buffers);
-        let mut ring = Ring::new(setup.bell.clone(), setup.counters.clone())?;
+    pub fn open(setup: &LoopSetup) -> io::Result<(BufferPool, Box<dyn Kernel>)> {
+        let buffers = BufferPool::new(setup.buffer_count);
+        let mut ring = Ring::new(setup.waker.clone(), setup.counters.clone())?;
         buffers.register(&ring.ring)?;
-        ring.listen_to_bell();
+        ring.arm_waker();
         Ok((buffers, Box::new(ring)))
     }
 
-    fn new(bell: Arc<Doorbell>, counters: Arc<LoopCounters>) -> io::Result<Ring> {
-        let mut newer = builder();
-        newer.setup_coop_taskrun().setup_taskrun_flag();
-        let ring = newest()
-            .build(SUBMISSIONS)
-            .or_else(|_| newer.build(SUBMISSIONS)) // Before 6.1.
-            .or_else(|_| builder().build(SUBMISSIONS))?; // Before 5.19.
-        let can_relent = ring.params().is_feature_min_timeout();
-        Ok(Ring { ring, pending: 0, prompt: 0, can_relent, bell, rung: Box::new(0), counters })
+    fn new(waker: Arc<LoopWaker>, counters: Arc<LoopCounters>) -> io::Result<Ring> {
+        let mut coop_builder = builder();
+        coop_builder.setup_coop_taskrun().setup_taskrun_flag();
+        let ring = full_featured_builder()
+            .build(SQ_ENTRIES)
+            .or_else(|_| coop_builder.build(SQ_ENTRIES)) // Before Linux 6.1.
+            .or_else(|_| builder().build(SQ_ENTRIES))?; // Before Linux 5.19.
+        let has_min_timeout = ring.params().is_feature_min_timeout();
+        Ok(Ring {
+            ring,
+            pending: 0,
+            short_sends: 0,
+            has_min_timeout,
+            waker,
+            wake_count: Box::new(0),
+            counters,
+        })
     }
 
     /// # Safety
     /// The memory that the request points to must stay in place until its last completion has been reaped.
     unsafe fn push(&mut self, entry: &squeue::Entry) {
         self.pending += 1;
-        // SAFETY: the caller guarantees it.
+        // SAFETY: the caller keeps the request's memory valid.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
             self.submit();
         }
     }
 
-    fn listen_to_bell(&mut self) {
-        let read = opcode::Read::new(Fd(self.bell.fd()), (&raw mut *self.rung).cast(), 8).build();
-        // SAFETY: `rung` has no other user, and stays in its box until the ring is drained.
-        unsafe { self.push(&read.user_data(tag(Kind::Bell, 0))) };
+    fn arm_waker(&mut self) {
+        let read = opcode::Read::new(Fd(self.waker.fd()), (&raw mut *self.wake_count).cast(), 8).build();
+        // SAFETY: nothing else accesses `wake_count`, and its box lives until the ring is drained.
+        unsafe { self.push(&read.user_data(encode_tag(RequestKind::Wake, 0))) };
     }
 
-    fn wait(&mut self, count: usize, relent_us: u32, wait: Nanos) {
+    fn wait(&mut self, count: usize, min_wait_us: u32, timeout: Nanos) {
         self.counters.enters.add(1);
         self.counters.parks.add(1);
-        let span = Timespec::new().sec(wait.0 / 1_000_000_000).nsec((wait.0 % 1_000_000_000) as u32);
-        let args = SubmitArgs::new().min_wait_usec(relent_us);
+        let timespec =
+            Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
+        let args = SubmitArgs::new().min_wait_usec(min_wait_us);
         let submitter = self.ring.submitter();
-        check(match wait {
-            Nanos::MAX if relent_us == 0 => submitter.submit_and_wait(count),
+        check_enter(match timeout {
+            Nanos::MAX if min_wait_us == 0 => submitter.submit_and_wait(count),
             Nanos::MAX => submitter.submit_with_args(count, &args),
-            _ => submitter.submit_with_args(count, &args.timespec(&span)),
+            _ => submitter.submit_with_args(count, &args.timespec(&timespec)),
         });
     }
 }
 
 impl Kernel for Ring {
-    unsafe fn ask(&mut self, fd: RawFd, slot: u32, request: Request) {
+    unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request) {
         let fd = Fd(fd);
         let (kind, entry) = match request {
-            Request::Accept => (Kind::Accept, opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build()),
-            Request::Receive => (Kind::Receive, opcode::RecvMulti::new(fd, GROUP).build()),
+            Request::Accept => {
+                (RequestKind::Accept, opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build())
+            }
+            Request::Receive => (RequestKind::Receive, opcode::RecvMulti::new(fd, GROUP_ID).build()),
             Request::Datagrams => {
                 let events = libc::EPOLLIN | libc::EPOLLEXCLUSIVE;
-                (Kind::Datagrams, opcode::PollAdd::new(fd, events as u32).build())
+                (RequestKind::Datagrams, opcode::PollAdd::new(fd, events as u32).build())
             }
-            Request::Send { from, len, is_short } => {
-                self.prompt += usize::from(is_short);
-                (Kind::Send, opcode::Send::new(fd, from, len as u32).flags(SEND_FLAGS).build())
+            Request::Send { buf, len, is_short } => {
+                self.short_sends += usize::from(is_short);
+                (RequestKind::Send, opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build())
             }
-            Request::Connect { to } => {
-                // SAFETY: the caller keeps it in place.
-                let to = unsafe { &*to };
-                (Kind::Connect, opcode::Connect::new(fd, to.as_ptr(), to.len()).build())
+            Request::Connect { address } => {
+                // SAFETY: the caller keeps `address` valid.
+                let address = unsafe { &*address };
+                (RequestKind::Connect, opcode::Connect::new(fd, address.as_ptr(), address.len()).build())
             }
-            Request::Read { into, len, at } => {
-                (Kind::Disk, opcode::Read::new(fd, into, len as u32).offset(at).build())
+            Request::Read { buf, len, offset } => {
+                (RequestKind::Disk, opcode::Read::new(fd, buf, len as u32).offset(offset).build())
             }
-            Request::Write { from, len, at } => {
-                (Kind::Disk, opcode::Write::new(fd, from, len as u32).offset(at).build())
+            Request::Write { buf, len, offset } => {
+                (RequestKind::Disk, opcode::Write::new(fd, buf, len as u32).offset(offset).build())
             }
-            Request::WriteAll { from, count, at } => {
-                (Kind::Disk, opcode::Writev::new(fd, from, count as u32).offset(at).build())
+            Request::WriteVectored { iovecs: buf, count, offset } => {
+                (RequestKind::Disk, opcode::Writev::new(fd, buf, count as u32).offset(offset).build())
             }
         };
-        // SAFETY: the caller guarantees it.
-        unsafe { self.push(&entry.user_data(tag(kind, slot))) };
+        // SAFETY: the caller keeps the request's memory valid.
+        unsafe { self.push(&entry.user_data(encode_tag(kind, slot))) };
     }
 
-    fn cancel(&mut self, kind: Kind, slot: u32) {
-        let cancel = opcode::AsyncCancel::new(tag(kind, slot)).build();
-        // SAFETY: no pointers.
-        unsafe { self.push(&cancel.user_data(tag(Kind::Ignored, 0))) };
+    fn cancel(&mut self, kind: RequestKind, slot: u32) {
+        let cancel = opcode::AsyncCancel::new(encode_tag(kind, slot)).build();
+        // SAFETY: the request contains no pointers.
+        unsafe { self.push(&cancel.user_data(encode_tag(RequestKind::Ignored, 0))) };
     }
 
-    fn start(&mut self) {
+    fn submit_queued(&mut self) {
         if !self.ring.submission().is_empty() {
             self.submit();
         }
@@ -165,74 +177,80 @@ impl Kernel for Ring {
 
     fn submit(&mut self) {
         self.counters.enters.add(1);
-        check(self.ring.submit());
+        check_enter(self.ring.submit());
     }
 
-    fn park(&mut self, wait: Nanos) {
-        self.wait(1, 0, wait);
+    fn park(&mut self, timeout: Nanos) {
+        self.wait(1, 0, timeout);
     }
 
-    /// Sleeping past the completion of a short send saves one system call and one round per message. If a send does not complete
-    /// because its receiver's buffers are full, it delays the next event by at most `OVERDUE_US`.
-    fn park_past_prompt(&mut self, wait: Nanos) {
-        match self.prompt {
-            0 => self.park(wait),
-            // If that many sends did not complete, as many events could wait behind them.
-            prompt if !self.can_relent || prompt > SUBMISSIONS as usize => self.park(wait),
-            prompt => self.wait(1 + prompt, OVERDUE_US, wait),
+    /// Not waking for the completion of a short send saves one system call and one loop iteration per message. A send that blocks
+    /// because the receiver's buffers are full delays the next event by at most `MIN_WAIT_US`.
+    fn park_ignoring_short_sends(&mut self, timeout: Nanos) {
+        match self.short_sends {
+            0 => self.park(timeout),
+            // Each send that blocks can delay one event, so do not wait for a very large number of sends.
+            short_sends if !self.has_min_timeout || short_sends > SQ_ENTRIES as usize => self.park(timeout),
+            short_sends => self.wait(1 + short_sends, MIN_WAIT_US, timeout),
         }
     }
 
-    fn gather(&mut self, count: usize, wait: Nanos) {
-        self.wait(count, 0, wait);
+    fn park_for_count(&mut self, count: usize, timeout: Nanos) {
+        self.wait(count, 0, timeout);
     }
 
-    fn reap(&mut self, _: &mut Buffers, into: &mut Vec<Done>) {
-        self.prompt = 0;
-        let mut rung = false;
+    fn reap(&mut self, _: &mut BufferPool, completions: &mut Vec<Completion>) {
+        self.short_sends = 0;
+        let mut was_woken = false;
         for entry in self.ring.completion() {
-            let (kind, slot) = untag(entry.user_data());
+            let (kind, slot) = decode_tag(entry.user_data());
             let (flags, result) = (entry.flags(), entry.result());
-            let more = cqueue::more(flags);
-            self.pending -= usize::from(!more);
-            rung |= kind == Kind::Bell && result != -libc::ECANCELED;
-            into.push(Done { kind, slot, result, more, buffer: cqueue::buffer_select(flags) });
+            let has_more = cqueue::more(flags);
+            self.pending -= usize::from(!has_more);
+            was_woken |= kind == RequestKind::Wake && result != -libc::ECANCELED;
+            completions.push(Completion {
+                kind,
+                slot,
+                result,
+                has_more,
+                buffer_id: cqueue::buffer_select(flags),
+            });
         }
-        if rung {
-            self.listen_to_bell();
+        if was_woken {
+            self.arm_waker();
         }
     }
 
     fn drain(&mut self) {
-        let (mut rest, mut none) = (Vec::new(), Buffers::new(1));
+        let (mut completions, mut unused_buffers) = (Vec::new(), BufferPool::new(1));
         while self.pending > 0 {
-            // Repeated: a request that starts while a cancellation runs needs another one.
+            // Cancel in every iteration, because a cancellation misses requests that start while it runs.
             let cancel = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();
-            // SAFETY: no pointers.
-            unsafe { self.push(&cancel.user_data(tag(Kind::Ignored, 0))) };
+            // SAFETY: the request contains no pointers.
+            unsafe { self.push(&cancel.user_data(encode_tag(RequestKind::Ignored, 0))) };
             self.park(Nanos::from_millis(10));
-            rest.clear();
-            self.reap(&mut none, &mut rest);
+            completions.clear();
+            self.reap(&mut unused_buffers, &mut completions);
         }
     }
 }
 
 fn builder() -> io_uring::Builder {
     let mut builder = IoUring::builder();
-    builder.setup_cqsize(COMPLETIONS).dontfork();
+    builder.setup_cqsize(CQ_ENTRIES).dontfork();
     builder
 }
 
-/// With all features that make a loop cheaper: since 6.1.
-fn newest() -> io_uring::Builder {
-    let mut newest = builder();
-    newest.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_coop_taskrun();
-    newest
+/// Enables all setup flags that speed up an event loop. Requires Linux 6.1.
+fn full_featured_builder() -> io_uring::Builder {
+    let mut options = builder();
+    options.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_coop_taskrun();
+    options
 }
 
-/// A call that was interrupted, timed out or found the kernel busy is harmless: requests that it did not take are still queued.
-/// Any other error is a bug in this program.
-fn check(result: io::Result<usize>) {
+/// Checks the result of `io_uring_enter`. An interrupt, a timeout or a busy kernel is harmless, because unsubmitted requests stay
+/// queued. Any other error is a bug in this program.
+fn check_enter(result: io::Result<usize>) {
     let Err(e) = result else { return };
     let harmless = [libc::EINTR, libc::ETIME, libc::EBUSY, libc::EAGAIN];
     assert!(e.raw_os_error().is_some_and(|code| harmless.contains(&code)), "io_uring_enter failed: {e}");
@@ -245,33 +263,40 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
-    use quorate_pipeline::lane::Bell;
+    use quorate_pipeline::channel::ChannelWaker;
 
     use super::*;
 
     #[test]
     fn a_blocked_send_barely_delays_later_operations() {
-        let bell = Doorbell::new().unwrap();
-        let mut ring = Ring::new(bell.clone(), Arc::default()).unwrap();
-        ring.listen_to_bell();
-        let (mut full, _unread) = UnixStream::pair().unwrap();
-        full.set_nonblocking(true).unwrap();
-        while full.write(&[0; 4096]).is_ok() {}
-        full.set_nonblocking(false).unwrap();
+        let waker = LoopWaker::new().unwrap();
+        let mut ring = Ring::new(waker.clone(), Arc::default()).unwrap();
+        ring.arm_waker();
+        let (mut full_socket, _unread) = UnixStream::pair().unwrap();
+        full_socket.set_nonblocking(true).unwrap();
+        while full_socket.write(&[0; 4096]).is_ok() {}
+        full_socket.set_nonblocking(false).unwrap();
         let byte = [1];
         // SAFETY: socket and byte outlive `drain`.
         unsafe {
-            ring.ask(full.as_raw_fd(), 0, Request::Send { from: byte.as_ptr(), len: 1, is_short: true });
+            ring.enqueue(
+                full_socket.as_raw_fd(),
+                0,
+                Request::Send { buf: byte.as_ptr(), len: 1, is_short: true },
+            );
         }
-        assert!(bell.sleep());
-        bell.ring();
+        assert!(waker.try_sleep());
+        waker.wake();
         let started = Instant::now();
-        ring.park_past_prompt(Nanos::from_millis(3_000));
+        ring.park_ignoring_short_sends(Nanos::from_millis(3_000));
         let waited = started.elapsed();
-        let mut done = Vec::new();
-        ring.reap(&mut Buffers::new(1), &mut done);
+        let mut completions = Vec::new();
+        ring.reap(&mut BufferPool::new(1), &mut completions);
         ring.drain();
-        assert_eq!(done.iter().map(|done| done.kind).collect::<Vec<_>>(), [Kind::Bell]);
+        assert_eq!(
+            completions.iter().map(|completions| completions.kind).collect::<Vec<_>>(),
+            [RequestKind::Wake]
+        );
         assert!(waited < Duration::from_secs(1), "{waited:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Threads that read and write files for a loop, where the kernel cannot do it asynchronously.
+//! Worker threads that perform an event loop's file I/O when io_uring is not available.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -7,14 +7,14 @@ use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-use quorate_pipeline::lane::Bell;
+use quorate_pipeline::channel::ChannelWaker;
 use rustix::io::{Errno, pread, pwrite, pwritev};
 
-use super::{Done, Kind, Request};
-use crate::bell::Doorbell;
+use super::{Completion, Request, RequestKind};
+use crate::waker::LoopWaker;
 
-/// A snapshot has four writes under way. The other threads serve the log, which then need not wait for them.
-const COUNT: usize = 8;
+/// A snapshot keeps four writes in flight. The remaining threads ensure that log writes do not queue behind them.
+const WORKER_COUNT: usize = 8;
 
 pub struct Job {
     pub fd: RawFd,
@@ -22,61 +22,66 @@ pub struct Job {
     pub request: Request,
 }
 
-// SAFETY: by the contract of `ask`, file and memory stay in place until the job is answered, and the memory has no other user.
+// SAFETY: by the contract of `Kernel::enqueue`, the file and the memory stay valid until the job completes. Nothing else accesses
+// the memory.
 unsafe impl Send for Job {}
 
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
-    /// Workers that wait for a job.
-    idle: usize,
+    idle_workers: usize,
     closed: bool,
 }
 
 struct Shared {
     queue: Mutex<Queue>,
-    come: Condvar,
-    done: Mutex<Vec<Done>>,
-    bell: Arc<Doorbell>,
+    job_ready: Condvar,
+    completions: Mutex<Vec<Completion>>,
+    waker: Arc<LoopWaker>,
 }
 
-pub struct Workers {
+pub struct DiskWorkers {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Workers {
-    pub fn start(bell: Arc<Doorbell>) -> io::Result<Workers> {
-        let shared =
-            Arc::new(Shared { queue: Mutex::default(), come: Condvar::new(), done: Mutex::default(), bell });
-        let mut workers = Workers { shared, threads: Vec::new() };
-        for _ in 0..COUNT {
+impl DiskWorkers {
+    pub fn start(waker: Arc<LoopWaker>) -> io::Result<DiskWorkers> {
+        let shared = Arc::new(Shared {
+            queue: Mutex::default(),
+            job_ready: Condvar::new(),
+            completions: Mutex::default(),
+            waker,
+        });
+        let mut workers = DiskWorkers { shared, threads: Vec::new() };
+        for _ in 0..WORKER_COUNT {
             let shared = workers.shared.clone();
-            let thread = std::thread::Builder::new().name("disk".into()).spawn(move || shared.work())?;
+            let thread =
+                std::thread::Builder::new().name("disk".into()).spawn(move || shared.run_worker())?;
             workers.threads.push(thread);
         }
         Ok(workers)
     }
 
     /// Queues the jobs of a turn, and wakes only as many workers as they need.
-    pub fn take(&self, jobs: &mut Vec<Job>) {
+    pub fn submit(&self, jobs: &mut Vec<Job>) {
         let mut queue = self.shared.lock();
-        let wanted = jobs.len().min(queue.idle);
+        let wake_count = jobs.len().min(queue.idle_workers);
         queue.jobs.extend(jobs.drain(..));
         drop(queue);
-        (0..wanted).for_each(|_| self.shared.come.notify_one());
+        (0..wake_count).for_each(|_| self.shared.job_ready.notify_one());
     }
 
-    pub fn reap(&self, into: &mut Vec<Done>) {
-        into.append(&mut self.shared.done.lock().expect("the mutex is not poisoned"));
+    pub fn reap(&self, completions: &mut Vec<Completion>) {
+        completions.append(&mut self.shared.completions.lock().expect("the mutex is not poisoned"));
     }
 }
 
-/// Waits for the jobs under way: afterwards no thread uses their memory.
-impl Drop for Workers {
+/// Waits for all submitted jobs, so that no thread accesses their memory afterwards.
+impl Drop for DiskWorkers {
     fn drop(&mut self) {
         self.shared.lock().closed = true;
-        self.shared.come.notify_all();
+        self.shared.job_ready.notify_all();
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
@@ -86,49 +91,53 @@ impl Shared {
         self.queue.lock().expect("the mutex is not poisoned")
     }
 
-    fn work(&self) {
+    fn run_worker(&self) {
         let mut queue = self.lock();
         loop {
             if let Some(job) = queue.jobs.pop_front() {
                 drop(queue);
-                let done = job.run();
-                self.done.lock().expect("the mutex is not poisoned").push(done);
-                self.bell.ring();
+                let completion = job.run();
+                self.completions.lock().expect("the mutex is not poisoned").push(completion);
+                self.waker.wake();
                 queue = self.lock();
             } else if queue.closed {
                 return;
             } else {
-                queue.idle += 1;
-                queue = self.come.wait(queue).expect("the mutex is not poisoned");
-                queue.idle -= 1;
+                queue.idle_workers += 1;
+                queue = self.job_ready.wait(queue).expect("the mutex is not poisoned");
+                queue.idle_workers -= 1;
             }
         }
     }
 }
 
 impl Job {
-    fn run(&self) -> Done {
-        // SAFETY: the file stays open until the job is answered.
+    fn run(&self) -> Completion {
+        // SAFETY: the file stays open until the job completes.
         let file = unsafe { BorrowedFd::borrow_raw(self.fd) };
         let attempt = || match self.request {
-            // SAFETY: the memory stays in place equally long, and has no other user.
-            Request::Read { into, len, at } => {
-                pread(file, unsafe { slice::from_raw_parts_mut(into, len) }, at)
+            // SAFETY: the buffer stays valid until the job completes, and nothing else accesses it.
+            Request::Read { buf, len, offset } => {
+                pread(file, unsafe { slice::from_raw_parts_mut(buf, len) }, offset)
             }
-            // SAFETY: the same, and the memory is not changed meanwhile.
-            Request::Write { from, len, at } => pwrite(file, unsafe { slice::from_raw_parts(from, len) }, at),
-            // SAFETY: the same. An `IoSlice` is an `iovec`.
-            Request::WriteAll { from, count, at } => {
-                pwritev(file, unsafe { slice::from_raw_parts(from.cast::<IoSlice<'_>>(), count) }, at)
+            // SAFETY: the buffer stays valid and unmodified until the job completes.
+            Request::Write { buf, len, offset } => {
+                pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset)
+            }
+            // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice` has the layout of `iovec`.
+            Request::WriteVectored { iovecs: buf, count, offset } => {
+                pwritev(file, unsafe { slice::from_raw_parts(buf.cast::<IoSlice<'_>>(), count) }, offset)
             }
             _ => unreachable!("only files are waited for"),
         };
         let result = loop {
             match attempt() {
                 Err(Errno::INTR) => {}
-                done => break done.map_or_else(|why| -why.raw_os_error(), |moved| moved as i32),
+                result => {
+                    break result.map_or_else(|error| -error.raw_os_error(), |transferred| transferred as i32);
+                }
             }
         };
-        Done { kind: Kind::Disk, slot: self.slot, result, more: false, buffer: None }
+        Completion { kind: RequestKind::Disk, slot: self.slot, result, has_more: false, buffer_id: None }
     }
 }

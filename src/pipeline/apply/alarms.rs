@@ -1,19 +1,19 @@
-//! Logs on each node when an alarm of the kv realm is raised, and when it is lifted.
+//! Logs, on every node, when an alarm of the kv realm is raised or cleared.
 
 use quorate_realms::kv::ops::{Alarm, alarm};
 
 use super::Apply;
 
 impl Apply {
-    /// Called when all known batches are applied, so that a start does not log old alarms again.
+    /// Called only once all known batches are applied, so that replay at startup does not log old alarms again.
     pub(super) fn log_alarms(&mut self) {
         let kv = self.machine.kv();
         if *kv.alarms() == self.alarms {
             return;
         }
-        let now = kv.alarms().to_vec();
-        for Alarm { kind, member } in now.iter().filter(|alarm| !self.alarms.contains(alarm)) {
-            let (bytes, quota) = kv.filling();
+        let current = kv.alarms().to_vec();
+        for Alarm { kind, member } in current.iter().filter(|alarm| !self.alarms.contains(alarm)) {
+            let (bytes, quota) = kv.quota_usage();
             match *kind {
                 alarm::NO_SPACE => tracing::warn!(
                     "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota is {quota}, and requests \
@@ -26,10 +26,10 @@ impl Apply {
                 ),
             }
         }
-        for Alarm { kind, member } in self.alarms.iter().filter(|alarm| !now.contains(alarm)) {
+        for Alarm { kind, member } in self.alarms.iter().filter(|alarm| !current.contains(alarm)) {
             let name = if *kind == alarm::NO_SPACE { "NOSPACE" } else { "CORRUPT" };
             tracing::info!("alarm {name} of member {member:x} is lifted");
         }
-        self.alarms = now;
+        self.alarms = current;
     }
 }

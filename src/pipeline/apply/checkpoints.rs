@@ -1,80 +1,85 @@
-//! The apply stage's part in checkpoints: it begins them, and gives each kind of work on them a slice of its turn.
+//! Starts checkpoints, and runs a bounded amount of checkpoint, transfer and paging work in each turn of the apply stage.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_realms::machine::CHECKPOINT_LEVEL;
 
 use super::Apply;
-use crate::checkpoints::{Checkpointer, Setup};
-use crate::parcel::ApplyOut;
+use crate::checkpoints::{CheckpointConfig, Checkpointer};
+use crate::message::ApplyOut;
 
 impl Apply {
     /// Call this before the first turn.
-    pub fn set_checkpoints(&mut self, setup: Setup) {
-        self.checkpointer = Checkpointer::new(&setup);
-        self.setup = setup;
+    pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
+        self.checkpointer = Checkpointer::new(&config);
+        self.checkpoint_config = config;
     }
 
-    pub(super) fn has_checkpoints(&self) -> bool {
+    pub(super) fn uses_checkpoints(&self) -> bool {
         self.machine.core().level() >= CHECKPOINT_LEVEL || planted::is(Bug::PagesTooEarly)
     }
 
-    /// Whether decided batches that were in the log at the start are still to be applied.
+    /// Whether committed batches that were in the log at startup have yet to be applied.
     pub(super) fn is_replaying(&self) -> bool {
-        self.applied < self.replay.upto && !self.is_open()
+        self.applied < self.replay.last_index && !self.can_serve_local_reads()
     }
 
-    /// Checkpoints wait for a replay while there is memory: clients wait for a start, but not for a checkpoint.
+    /// Replay takes priority over checkpoints unless memory is low, because clients wait for startup but not for a checkpoint.
     fn defers_checkpoints(&self) -> bool {
-        self.is_replaying() && !self.checkpointer.is_pressed() && !self.needs_index()
+        self.is_replaying() && !self.checkpointer.has_memory_pressure() && !self.needs_index()
     }
 
     /// When the next checkpoint may begin.
     fn checkpoint_begins_at(&self) -> Nanos {
-        let at = self.checkpointer.begins_at(self.applied);
-        let is_free = || self.serves() && self.saving.is_none() && !self.transfers.is_receiving();
-        let may = || is_free() && self.has_checkpoints() && !self.defers_checkpoints();
-        if at < Nanos::MAX && self.is_between_batches() && may() { at } else { Nanos::MAX }
+        let begin_time = self.checkpointer.next_start_time(self.applied);
+        let is_free =
+            || self.is_serving() && self.snapshot_writer.is_none() && !self.transfers.is_receiving();
+        let can_begin = || is_free() && self.uses_checkpoints() && !self.defers_checkpoints();
+        if begin_time < Nanos::MAX && self.is_between_batches() && can_begin() {
+            begin_time
+        } else {
+            Nanos::MAX
+        }
     }
 
     pub(super) fn begin_checkpoint(&mut self) {
         if self.checkpoint_begins_at() <= self.now {
-            self.checkpointer.begin(self.now, self.last, &mut self.machine);
-            self.notify_order(ApplyOut::Saving { index: self.last.index });
+            self.checkpointer.begin(self.now, self.last_applied, &mut self.machine);
+            self.notify_order(ApplyOut::CheckpointStarted { index: self.last_applied.index });
         }
     }
 
-    /// Whether the next batch has to wait, because changed leaves take too much memory and a checkpoint is freeing it.
-    pub(super) fn is_held_back(&self) -> bool {
-        self.checkpointer.holds_back() && self.is_between_batches()
+    /// Whether the next batch must wait for a checkpoint to write out dirty leaves, which use too much memory.
+    pub(super) fn is_write_stalled(&self) -> bool {
+        self.checkpointer.should_stall_writes() && self.is_between_batches()
     }
 
-    /// Does a slice of each kind of work on checkpoints. Returns when there is more.
-    pub(super) fn turn_checkpoints(&mut self, commands_wait: bool) -> Nanos {
+    /// Runs a bounded amount of checkpoint, restore, transfer and paging work. Returns the time of the next poll.
+    pub(super) fn poll_checkpoints(&mut self, has_pending_commands: bool) -> Nanos {
         if self.halted {
             return Nanos::MAX;
         }
         self.begin_checkpoint();
         let has_work = |apply: &Apply| apply.checkpointer.has_work() && !apply.defers_checkpoints();
-        for _ in 0..self.checkpointer.slices(commands_wait).max(self.needs_index().into()) {
+        for _ in 0..self.checkpointer.steps_per_turn(has_pending_commands).max(self.needs_index().into()) {
             if has_work(self)
-                && let Some(news) =
+                && let Some(event) =
                     self.checkpointer.step(self.now, &mut self.machine, &mut self.paging.pager)
             {
-                self.notify_order(news);
+                self.notify_order(event);
                 break;
             }
         }
-        let is_restoring = self.restore_some();
-        let next = self.turn_transfers().min(self.turn_paging());
-        if is_restoring || has_work(self) { self.now } else { self.checkpoint_begins_at().min(next) }
+        let is_restoring = self.step_restore();
+        let deadline = self.poll_transfers().min(self.poll_paging());
+        if is_restoring || has_work(self) { self.now } else { self.checkpoint_begins_at().min(deadline) }
     }
 
-    /// Takes the bytes of a read from the page files.
-    pub(super) fn on_pages(&mut self, ticket: u64, bytes: &[u8]) {
-        if !self.on_leaves(ticket, bytes) {
-            self.on_restored_bytes(ticket, bytes);
-            self.on_transfer_bytes(ticket, bytes);
+    /// Passes a completed page file read to the component that issued it.
+    pub(super) fn on_pages_read(&mut self, request_id: u64, bytes: &[u8]) {
+        if !self.on_leaves_read(request_id, bytes) {
+            self.on_restored_bytes(request_id, bytes);
+            self.on_transfer_bytes(request_id, bytes);
         }
     }
 }

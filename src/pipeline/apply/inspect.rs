@@ -1,13 +1,13 @@
-//! What diagnostics and the simulator ask of the apply stage.
+//! Diagnostics and simulator hooks of the apply stage.
 
 use quorate_journal::Batch;
-use quorate_realms::Stamp;
+use quorate_realms::ApplyContext;
 use quorate_state::{Command, Envelope};
 
 use super::Apply;
 
 impl Apply {
-    /// Applies a command that is in no batch, so that this state differs from the others'.
+    /// Applies a command that is not in the log, so that this node's state diverges from the other replicas.
     pub fn tamper(&mut self) {
         use quorate_realms::register;
         let envelope = Envelope {
@@ -15,17 +15,16 @@ impl Apply {
             kind: register::WRITE,
             ..Envelope::default()
         };
-        let command = Command { envelope, payload: &register::write(0, u64::MAX) };
-        let stamp = Stamp { index: self.applied, wall_ms: 0, ticks: self.ticks, ..Stamp::default() };
-        let _ = self
-            .machine
-            .apply(&stamp, &command, false, &mut self.effects)
-            .expect("a command of this release");
+        let command = Command { envelope, payload: &register::encode_write(0, u64::MAX) };
+        let ctx =
+            ApplyContext { index: self.applied, wall_ms: 0, ticks: self.ticks, ..ApplyContext::default() };
+        let _ =
+            self.machine.apply(&ctx, &command, false, &mut self.effects).expect("a command of this release");
     }
 
-    /// Describes what took most of this round.
-    pub fn effort(&self) -> String {
-        let (_, bytes, Envelope { realm, kind, origin, session, .. }) = self.largest;
+    /// Describes the largest command of this round, to help diagnose a slow round.
+    pub fn describe_largest_command(&self) -> String {
+        let (_, bytes, Envelope { realm, kind, origin, session, .. }) = self.largest_command;
         format!(
             "the largest command was of {} KiB with its effects, of realm {realm}, kind {kind}, session {session:x}, from \
              node {}",
@@ -35,20 +34,23 @@ impl Apply {
     }
 
     /// Describes the work in progress.
-    pub fn doing(&self) -> String {
+    pub fn describe_progress(&self) -> String {
         format!(
             "applied {}, {} batches queued, stateless {}, loading {:?}, saving {:?}, halted {}",
             self.applied,
             self.queue.len(),
             self.stateless,
-            self.loading.as_ref().map(|loading| loading.base().index),
-            self.saving.as_ref().map(|saving| saving.base().index).or(self.checkpointer.running()),
+            self.loader.as_ref().map(|loading| loading.base().index),
+            self.snapshot_writer
+                .as_ref()
+                .map(|saving| saving.base().index)
+                .or(self.checkpointer.active_index()),
             self.halted
         )
     }
 
-    /// Returns the batches begun since the last call. None are recorded before the first call, which returns none.
-    pub fn take_witnessed(&mut self) -> Vec<Batch> {
-        self.witnessed.replace(Vec::new()).unwrap_or_default()
+    /// Returns the batches started since the last call. The first call enables recording and returns an empty list.
+    pub fn take_recorded_batches(&mut self) -> Vec<Batch> {
+        self.recorded_batches.replace(Vec::new()).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the state within its memory budget. Leaves that were not used lately leave memory, and come back before a command or
+//! Keeps the state within its memory budget. Evicts leaves that were not used recently, and reloads them before a command or
 //! query needs them.
 
 use std::collections::BTreeMap;
@@ -6,321 +6,352 @@ use std::sync::atomic::Ordering;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos, NodeId};
-use quorate_state::checkpoint::{Fill, Hand};
-use quorate_state::{Command, Wants};
+use quorate_state::checkpoint::{EvictionCursor, Preloader};
+use quorate_state::{Command, PrefetchSet};
 
 use super::Apply;
-use crate::checkpoints::{Mending, Pager, Waiter};
-use crate::parcel::{ApplyOut, ReadItem, Reads};
+use crate::checkpoints::{LeafRepairer, Pager, Waiter};
+use crate::message::{ApplyOut, ReadItem, Reads};
 
-/// After so many batches that had all their leaves, later ones are no longer searched for missing leaves in advance.
-const CALM_BATCHES: u64 = 32;
-/// When a query holds up later ones, the leaves of so many of those are requested with its own.
-const QUERIES_AHEAD: usize = 64;
-/// The most queries that wait aside. Beyond that, a query that waits holds up the others.
+/// Prefetching for queued batches stops after this many batches without a leaf miss.
+const PREFETCH_IDLE_BATCHES: u64 = 32;
+/// The number of following queries whose leaves are prefetched while a query is blocked.
+const PREFETCH_QUERIES: usize = 64;
+/// The maximum number of parked queries. Beyond this limit, a query that misses a leaf blocks the queries behind it.
 const PARKED_MAX: usize = 4096;
-/// The bytes of repaired leaves that are kept for pictures, beside the last one.
-const REPAIRED_MAX: usize = 4 << 20;
-/// Eviction passes one more inner node in a turn for each so many bytes above the budget.
+/// The maximum bytes of repaired leaves that are kept for read views, not counting the newest leaf.
+const REPAIRED_BYTES_MAX: usize = 4 << 20;
+/// Eviction visits one inner node per turn for every this many bytes over the budget.
 const EXCESS_PER_NODE: u64 = 32 << 10;
-const NODES: std::ops::RangeInclusive<u64> = 8..=512;
-/// It ends its slice after so many leaves: a third of a millisecond.
-const EVICTIONS: u64 = 1024;
-/// After so many laps without an eviction, only changed leaves are left. The first may be partial, and the second ends all uses.
-const LAPS: u8 = 3;
+const EVICTION_NODES_PER_TURN: std::ops::RangeInclusive<u64> = 8..=512;
+/// Eviction yields after this many leaves, which take about a third of a millisecond.
+const EVICTIONS_PER_TURN: u64 = 1024;
+/// After this many sweeps without an eviction, only dirty leaves remain. The first sweep may be partial, and the second clears
+/// every recently-used mark.
+const IDLE_SWEEPS_MAX: u8 = 3;
 
 #[derive(Default)]
 pub(super) struct Paging {
     pub pager: Pager,
-    mending: Mending,
-    /// Commands and queries name their leaves: some are away, or soon will be.
-    is_on: bool,
-    wants: Wants,
-    /// The leaves of all batches up to this one were requested.
-    looked_ahead: Index,
-    /// The batch in which a command last lacked a leaf, or was found to lack one.
-    missed: Index,
-    /// By the position of their leaf: reads of one key that wait aside, each with its lane. And their number.
+    repairer: LeafRepairer,
+    /// Whether commands and queries must check for their leaves first, because some leaves are evicted or soon will be.
+    is_active: bool,
+    prefetch: PrefetchSet,
+    /// Leaves have been requested for all batches up to this index.
+    prefetched_index: Index,
+    /// The index of the latest batch that had a leaf miss, during either apply or prefetch.
+    last_miss_index: Index,
+    /// Single-key reads that wait for a leaf, keyed by the leaf's offset. Each entry is (edge id, item, query).
     parked: BTreeMap<u64, Vec<(u8, ReadItem, Vec<u8>)>>,
     parked_count: usize,
-    /// Parked reads whose leaf has arrived. They come before the next command, which might change that leaf.
+    /// Parked reads whose leaf has been loaded. They are served before the next command, which might change that leaf.
     pub resumed: Vec<Reads>,
-    hand: Hand,
-    /// Laps that eviction has left before it rests.
-    laps: u8,
+    eviction_cursor: EvictionCursor,
+    /// The number of sweeps left before eviction pauses.
+    sweeps_left: u8,
     has_warned: bool,
 }
 
 impl Paging {
-    /// More leaves can be evicted than before.
-    pub fn wake(&mut self) {
-        self.laps = LAPS;
+    /// Call this when more leaves may have become evictable.
+    pub fn resume_eviction(&mut self) {
+        self.sweeps_left = IDLE_SWEEPS_MAX;
     }
 
-    fn resume(&mut self, at: u64) {
-        for (lane, item, query) in self.parked.remove(&at).unwrap_or_default() {
+    fn resume_reads(&mut self, position: u64) {
+        for (edge_id, item, query) in self.parked.remove(&position).unwrap_or_default() {
             self.parked_count -= 1;
-            let nth = self.resumed.iter().position(|reads| reads.lane == lane).unwrap_or_else(|| {
-                self.resumed.push(Reads { lane, ..Reads::default() });
+            let index = self.resumed.iter().position(|reads| reads.edge_id == edge_id).unwrap_or_else(|| {
+                self.resumed.push(Reads { edge_id, ..Reads::default() });
                 self.resumed.len() - 1
             });
-            let reads = &mut self.resumed[nth];
+            let reads = &mut self.resumed[index];
             reads.queries.extend_from_slice(&query);
             reads.items.push(ReadItem { end: reads.queries.len() as u32, ..item });
         }
     }
 }
 
-/// Whether a query can be answered now.
+/// Whether a query can be served now.
 #[derive(PartialEq, Eq)]
 pub(super) enum Readiness {
     Ready,
-    /// It waits aside, and comes again.
+    /// The query is set aside until its leaf is loaded. Later queries proceed.
     Parked,
-    Waits,
+    /// The query waits for its leaves and blocks the queries behind it.
+    Blocked,
 }
 
 impl Apply {
-    /// The state was replaced.
+    /// Resets paging after the state has been replaced, and resumes all parked reads.
     pub(super) fn restart_paging(&mut self) {
-        while let Some((&at, _)) = self.paging.parked.first_key_value() {
-            self.paging.resume(at);
+        while let Some((&position, _)) = self.paging.parked.first_key_value() {
+            self.paging.resume_reads(position);
         }
         self.paging = Paging { resumed: std::mem::take(&mut self.paging.resumed), ..Paging::default() };
-        self.checkpointer.weigh(&self.machine);
-        self.paging.pager.fill = Some((self.now.plus(self.setup.limits.fill_delay), Fill::new()));
-        self.paging.wake();
-        self.publish_paging();
+        self.checkpointer.update_dirty_stats(&self.machine);
+        self.paging.pager.preloader =
+            Some((self.now.plus(self.checkpoint_config.limits.preload_delay), Preloader::new()));
+        self.paging.resume_eviction();
+        self.publish_paging_metrics();
     }
 
     pub(super) fn awaits_leaves(&self, waiter: Waiter) -> bool {
-        self.paging.pager.is_awaited(waiter)
+        self.paging.pager.is_blocked(waiter)
     }
 
-    /// Applies a command only if the leaves that it needs are in memory. `None`: it has to wait.
+    /// Applies a command if all leaves that it needs are in memory. Returns `None` if the command must wait.
     pub(super) fn with_leaves<R>(
         &mut self,
         command: &Command<'_>,
         apply: impl FnOnce(&mut Apply) -> R,
     ) -> Option<R> {
-        if !self.paging.is_on {
+        if !self.paging.is_active {
             return Some(apply(self));
         }
-        let Paging { pager, wants, resumed, missed, .. } = &mut self.paging;
-        if pager.is_awaited(Waiter::Command) || !resumed.is_empty() && !self.machine.is_torn() {
+        let Paging { pager, prefetch, resumed, last_miss_index, .. } = &mut self.paging;
+        if pager.is_blocked(Waiter::Command) || !resumed.is_empty() && !self.machine.is_partially_applied() {
             return None;
         }
-        wants.clear();
-        let is_exact = self.machine.wants(command, wants);
-        let is_trusted =
-            planted::is(Bug::EvictWanted) && std::mem::replace(&mut self.at.has_waited, !wants.is_empty());
-        if !wants.is_empty() && !is_trusted {
-            *missed = self.applied.max(*missed);
-            pager.demand(Some(Waiter::Command), wants);
+        prefetch.clear();
+        let is_exact = self.machine.request_leaves(command, prefetch);
+        let skips_check = planted::is(Bug::EvictWanted)
+            && std::mem::replace(&mut self.cursor.has_waited, !prefetch.is_empty());
+        if !prefetch.is_empty() && !skips_check {
+            *last_miss_index = self.applied.max(*last_miss_index);
+            pager.request_urgent(Some(Waiter::Command), prefetch);
             return None;
         }
-        let before = self.machine.loans();
+        let loads_before = self.machine.read_cache_len();
         let result = apply(self);
-        // Reads that waited for this command were answered with it, and may have blocked, too.
-        if is_exact && !self.sent_early && self.machine.loans() > before {
-            self.setup.volume.checkpoints.unforeseen_commands.add(1);
+        // If `sent_early` is set, reads that waited for this command ran too, and may have caused the blocking loads.
+        if is_exact && !self.sent_early && self.machine.read_cache_len() > loads_before {
+            self.checkpoint_config.volume.checkpoints.unforeseen_commands.add(1);
         }
         Some(result)
     }
 
-    /// Requests the leaves of this query that are away.
-    pub(super) fn prepare_query(&mut self, reads: &Reads, at: usize) -> Readiness {
-        let Paging { pager, wants, parked, parked_count, is_on: true, .. } = &mut self.paging else {
+    /// Requests the evicted leaves that the query at `index` needs.
+    pub(super) fn prepare_query(&mut self, reads: &Reads, index: usize) -> Readiness {
+        let Paging { pager, prefetch, parked, parked_count, is_active: true, .. } = &mut self.paging else {
             return Readiness::Ready;
         };
-        if pager.is_awaited(Waiter::Query) {
-            return Readiness::Waits;
+        if pager.is_blocked(Waiter::Query) {
+            return Readiness::Blocked;
         }
-        let (item, query) = (reads.items[at], reads.query(at));
-        wants.clear();
-        let is_single = self.machine.query_wants(item.realm, item.user, query, wants);
-        match wants[..] {
+        let (item, query) = (reads.items[index], reads.query(index));
+        prefetch.clear();
+        let is_single = self.machine.request_query_leaves(item.realm, item.user, query, prefetch);
+        match prefetch[..] {
             [] => return Readiness::Ready,
-            // Nothing can change the leaf while it is away. So the answer is as right later as it would be now.
-            [want] if is_single && *parked_count < PARKED_MAX => {
-                pager.demand(None, wants);
-                parked.entry(want.at()).or_default().push((reads.lane, item, query.to_vec()));
+            // An evicted leaf cannot change, so the read returns the same result later as it would now.
+            [leaf] if is_single && *parked_count < PARKED_MAX => {
+                pager.request_urgent(None, prefetch);
+                parked.entry(leaf.offset()).or_default().push((reads.edge_id, item, query.to_vec()));
                 *parked_count += 1;
                 return Readiness::Parked;
             }
-            _ => pager.demand(Some(Waiter::Query), wants),
+            _ => pager.request_urgent(Some(Waiter::Query), prefetch),
         }
-        wants.clear();
-        for later in (at + 1..reads.items.len()).take(QUERIES_AHEAD) {
-            if wants.len() < QUERIES_AHEAD {
-                self.machine.query_wants(
-                    reads.items[later].realm,
-                    reads.items[later].user,
-                    reads.query(later),
-                    wants,
+        prefetch.clear();
+        for later_index in (index + 1..reads.items.len()).take(PREFETCH_QUERIES) {
+            if prefetch.len() < PREFETCH_QUERIES {
+                self.machine.request_query_leaves(
+                    reads.items[later_index].realm,
+                    reads.items[later_index].user,
+                    reads.query(later_index),
+                    prefetch,
                 );
             }
         }
-        pager.expect(wants);
-        Readiness::Waits
+        pager.prefetch(prefetch);
+        Readiness::Blocked
     }
 
-    /// Takes the bytes of a read, if it was for leaves.
-    pub(super) fn on_leaves(&mut self, ticket: u64, bytes: &[u8]) -> bool {
-        let leaves = self.paging.pager.take(&mut self.machine, ticket, bytes);
-        if leaves > 0 {
-            self.setup.volume.checkpoints.leaf_reads.add(leaves as u64);
-            self.on_arrivals();
+    /// Handles a completed disk read. Returns false if it was not a read of leaves.
+    pub(super) fn on_leaves_read(&mut self, request_id: u64, bytes: &[u8]) -> bool {
+        let leaf_count = self.paging.pager.on_read(&mut self.machine, request_id, bytes);
+        if leaf_count > 0 {
+            self.checkpoint_config.volume.checkpoints.leaf_reads.add(leaf_count as u64);
+            self.on_leaves_loaded();
         }
-        leaves > 0
+        leaf_count > 0
     }
 
-    fn on_arrivals(&mut self) {
-        while let Some(at) = self.paging.pager.ended.pop() {
-            self.paging.resume(at);
+    fn on_leaves_loaded(&mut self) {
+        while let Some(position) = self.paging.pager.completed.pop() {
+            self.paging.resume_reads(position);
         }
-        self.paging.wake();
-        self.paging.mending.wake();
+        self.paging.resume_eviction();
+        self.paging.repairer.wake();
         self.checkpointer.wake();
     }
 
-    /// A peer asks for the records of a leaf that is damaged on its disk.
-    pub(super) fn lend_leaf(&mut self, to: NodeId, at: u64, request: &[u8]) {
-        let (ledger, bringer) = (&self.checkpointer.ledger, &mut self.paging.pager.bringer);
-        if let Some(bytes) = ledger.lend(&mut self.machine, bringer, request) {
-            self.notify_order(ApplyOut::Leaf { to, at, bytes });
+    /// Serves a peer's request for the records of a leaf that is damaged on the peer's disk.
+    pub(super) fn on_leaf_request(&mut self, to: NodeId, position: u64, request: &[u8]) {
+        let (checkpoint_index, loader) = (&self.checkpointer.checkpoint_index, &mut self.paging.pager.loader);
+        if let Some(bytes) = checkpoint_index.serve_repair(&mut self.machine, loader, request) {
+            self.notify_order(ApplyOut::LeafResponse { to, offset: position, bytes });
         }
     }
 
-    pub(super) fn on_lent_leaf(&mut self, from: NodeId, at: u64, bytes: &[u8]) {
-        let Paging { pager, mending, .. } = &mut self.paging;
-        if let Some(want) =
-            mending.on_answer((&self.checkpointer.ledger, pager), &mut self.machine, at, bytes)
-        {
+    pub(super) fn on_leaf_response(&mut self, from: NodeId, position: u64, bytes: &[u8]) {
+        let Paging { pager, repairer, .. } = &mut self.paging;
+        if let Some(leaf) = repairer.on_response(
+            (&self.checkpointer.checkpoint_index, pager),
+            &mut self.machine,
+            position,
+            bytes,
+        ) {
             tracing::info!(%from, "a damaged leaf is repaired with the records of a peer");
-            self.setup.volume.checkpoints.repaired_leaves.add(1);
-            let mut damage = self.setup.volume.damage();
-            while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_MAX {
+            self.checkpoint_config.volume.checkpoints.repaired_leaves.add(1);
+            let mut damage = self.checkpoint_config.volume.damage();
+            while damage.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
                 damage.repaired.pop_back();
             }
-            damage.repaired.push_front((want, bytes.to_vec()));
+            damage.repaired.push_front((leaf, bytes.to_vec()));
             drop(damage);
-            self.on_arrivals();
+            self.on_leaves_loaded();
         }
     }
 
-    /// Whether eviction or a repair waits for the index that a start has not built yet.
+    /// Whether eviction or a repair is waiting for the checkpoint index, which is built lazily after startup.
     pub(super) fn needs_index(&self) -> bool {
-        let ledger = &self.checkpointer.ledger;
-        !ledger.has_index() && (ledger.is_searching() || self.setup.limits.excess() > 0)
+        let checkpoint_index = &self.checkpointer.checkpoint_index;
+        !checkpoint_index.has_index()
+            && (checkpoint_index.is_searching() || self.checkpoint_config.limits.excess_bytes() > 0)
     }
 
-    /// Starts reads, repairs and evicts. Returns when there is more to do.
-    pub(super) fn turn_paging(&mut self) -> Nanos {
-        let Some(root) = self.checkpointer.root.clone().filter(|_| self.setup.reader.is_some()) else {
-            self.publish_paging();
+    /// Issues leaf reads, and advances repair and eviction. Returns the time of the next poll.
+    pub(super) fn poll_paging(&mut self) -> Nanos {
+        let Some(root) = self.checkpointer.root.clone().filter(|_| self.checkpoint_config.reader.is_some())
+        else {
+            self.publish_paging_metrics();
             return Nanos::MAX;
         };
-        self.machine.return_loans();
-        let mut next = self.mend().min(if self.look_ahead() | self.evict() { self.now } else { Nanos::MAX });
-        // A replay has the disk to itself, because clients wait for it.
+        self.machine.clear_read_cache();
+        let mut deadline = self.poll_repair().min(if self.prefetch_next_batch() | self.evict() {
+            self.now
+        } else {
+            Nanos::MAX
+        });
+        // Do not preload during replay. Clients are waiting for the replay, so it gets all disk bandwidth.
         let (is_replaying, pager) = (self.is_replaying(), &mut self.paging.pager);
-        pager.fill.take_if(|_| self.checkpointer.is_tight() || self.machine.away() == 0);
-        let fill_at = pager.fill.as_ref().filter(|_| !is_replaying).map_or(Nanos::MAX, |(at, _)| *at);
-        let fills = fill_at <= self.now;
-        if !fills || pager.prepare_fill(&self.checkpointer.ledger) {
-            next = next.min(fill_at);
+        pager.preloader.take_if(|_| self.checkpointer.is_memory_low() || self.machine.evicted_count() == 0);
+        let preload_at = pager
+            .preloader
+            .as_ref()
+            .filter(|_| !is_replaying)
+            .map_or(Nanos::MAX, |(start_time, _)| *start_time);
+        let should_preload = preload_at <= self.now;
+        if !should_preload || pager.prepare_preload(&self.checkpointer.checkpoint_index) {
+            deadline = deadline.min(preload_at);
         }
         while let Some(read) = pager
-            .read(&root, &mut self.tickets)
-            .or_else(|| fills.then(|| pager.read_strip(&root, &mut self.tickets))?)
+            .next_read(&root, &mut self.request_ids)
+            .or_else(|| should_preload.then(|| pager.next_preload_read(&root, &mut self.request_ids))?)
         {
-            self.told = true;
-            self.lanes.order.0.post(ApplyOut::Store(read));
+            self.notified_order = true;
+            self.channels.order.0.send_or_queue(ApplyOut::Store(read));
         }
-        if !pager.ended.is_empty() {
-            self.on_arrivals();
-            next = self.now;
+        if !pager.completed.is_empty() {
+            self.on_leaves_loaded();
+            deadline = self.now;
         }
-        self.publish_paging();
-        next
+        self.publish_paging_metrics();
+        deadline
     }
 
-    fn publish_paging(&mut self) {
-        let (volume, away) = (&self.setup.volume, self.machine.away());
-        self.paging.is_on = away > 0 || self.checkpointer.is_tight();
-        volume.checkpoints.missing_leaves.set(away);
+    fn publish_paging_metrics(&mut self) {
+        let (volume, evicted) = (&self.checkpoint_config.volume, self.machine.evicted_count());
+        self.paging.is_active = evicted > 0 || self.checkpointer.is_memory_low();
+        volume.checkpoints.missing_leaves.set(evicted);
         volume.is_receiving.set(self.transfers.is_receiving().into());
-        volume.checkpoints.memory_used_bytes.set((self.setup.limits.used)());
+        volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
-        if volume.checkpoints.damaged_leaves.read() != self.paging.mending.count() {
-            let names = self.checkpointer.root.as_ref().map(|root| self.paging.mending.names(root));
-            volume.damage().places = names.unwrap_or_default();
-            volume.checkpoints.damaged_leaves.set(self.paging.mending.count());
+        if volume.checkpoints.damaged_leaves.read() != self.paging.repairer.corrupt_count() {
+            let locations =
+                self.checkpointer.root.as_ref().map(|root| self.paging.repairer.corrupt_locations(root));
+            volume.damage().locations = locations.unwrap_or_default();
+            volume.checkpoints.damaged_leaves.set(self.paging.repairer.corrupt_count());
         }
     }
 
-    /// Requests the leaves of another batch, to be read while earlier ones are applied. Returns false if there is none.
-    fn look_ahead(&mut self) -> bool {
-        let Paging { pager, wants, looked_ahead, missed, is_on, .. } = &mut self.paging;
-        let skip = looked_ahead.0.saturating_sub(self.applied.0) as usize;
-        let may_miss = *is_on && self.applied.0 <= missed.0 + CALM_BATCHES;
-        let Some(batch) = self.queue.get(skip).filter(|_| may_miss && pager.looks_ahead()) else {
+    /// Prefetches the leaves of one more queued batch while earlier batches are applied. Returns false if no batch was
+    /// prefetched.
+    fn prefetch_next_batch(&mut self) -> bool {
+        let Paging { pager, prefetch, prefetched_index, last_miss_index, is_active, .. } = &mut self.paging;
+        let skip = prefetched_index.0.saturating_sub(self.applied.0) as usize;
+        let expects_misses = *is_active && self.applied.0 <= last_miss_index.0 + PREFETCH_IDLE_BATCHES;
+        let Some(batch) = self.queue.get(skip).filter(|_| expects_misses && pager.can_prefetch()) else {
             return false;
         };
-        wants.clear();
-        let rest = &batch.body()[if skip == 0 { self.at.offset } else { 0 }..];
-        Command::all(rest).for_each(|command| _ = self.machine.wants(&command, wants));
-        if !wants.is_empty() {
-            *missed = batch.index();
+        prefetch.clear();
+        let rest = &batch.body()[if skip == 0 { self.cursor.offset } else { 0 }..];
+        Command::decode_all(rest).for_each(|command| _ = self.machine.request_leaves(&command, prefetch));
+        if !prefetch.is_empty() {
+            *last_miss_index = batch.index();
         }
-        pager.expect(wants);
-        *looked_ahead = batch.index();
+        pager.prefetch(prefetch);
+        *prefetched_index = batch.index();
         true
     }
 
-    /// Returns when the repair of leaves has more to do.
-    fn mend(&mut self) -> Nanos {
-        let (Paging { pager, mending, parked, .. }, ledger) =
-            (&mut self.paging, &mut self.checkpointer.ledger);
-        if mending.is_idle(ledger, pager) {
+    /// Advances the repair of damaged leaves. Returns the time of the next poll.
+    fn poll_repair(&mut self) -> Nanos {
+        let (Paging { pager, repairer, parked, .. }, checkpoint_index) =
+            (&mut self.paging, &mut self.checkpointer.checkpoint_index);
+        if repairer.is_idle(checkpoint_index, pager) {
             return Nanos::MAX;
         }
-        let next = mending.turn(self.now, (ledger, pager), &mut self.machine, |at, request| {
-            self.told = true;
-            self.lanes.order.0.post(ApplyOut::AskLeaf { at, request });
-        });
-        self.checkpointer.on_mending();
-        let long_ago = Nanos(self.now.0.saturating_sub(self.setup.limits.mend_patience.0));
-        if mending.rotten_before(long_ago).any(|at| pager.awaits(at) || parked.contains_key(&at)) {
-            let why = "a leaf that a client needs is damaged, and no peer has supplied it";
-            self.setup.reader.iter().for_each(|reader| reader.start_over(why));
-            self.halt(format!("{why}; start the node again"));
+        let deadline =
+            repairer.turn(self.now, (checkpoint_index, pager), &mut self.machine, |position, request| {
+                self.notified_order = true;
+                self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset: position, request });
+            });
+        self.checkpointer.on_repair_progress();
+        let cutoff = Nanos(self.now.0.saturating_sub(self.checkpoint_config.limits.repair_timeout.0));
+        if repairer
+            .corrupt_before(cutoff)
+            .any(|position| pager.has_waiter_for(position) || parked.contains_key(&position))
+        {
+            let reason = "a leaf that a client needs is damaged, and no peer has supplied it";
+            self.checkpoint_config.reader.iter().for_each(|reader| reader.restart(reason));
+            self.halt(format!("{reason}; start the node again"));
         }
-        next
+        deadline
     }
 
-    /// Evicts a slice of leaves if memory is short. Returns true if more should follow.
+    /// Evicts a bounded number of leaves if memory use exceeds the budget. Returns true if it should be called again.
     fn evict(&mut self) -> bool {
-        let (limits, before) = (self.setup.limits, self.machine.away());
-        if limits.excess() == 0 || self.paging.laps == 0 || !self.checkpointer.ledger.has_index() {
+        let (limits, evicted_before) = (self.checkpoint_config.limits, self.machine.evicted_count());
+        if limits.excess_bytes() == 0
+            || self.paging.sweeps_left == 0
+            || !self.checkpointer.checkpoint_index.has_index()
+        {
             return false;
         }
-        self.keep_awaited_leaves();
-        for _ in 0..(limits.excess() / EXCESS_PER_NODE).clamp(*NODES.start(), *NODES.end()) {
-            // A slice ends with its lap, so that it passes no leaf twice.
-            let is_lap = self.checkpointer.ledger.evict(&mut self.paging.hand, &mut self.machine);
-            self.paging.laps -= u8::from(is_lap);
-            if is_lap || limits.excess() == 0 || self.machine.away() - before >= EVICTIONS {
+        self.touch_awaited_leaves();
+        for _ in 0..(limits.excess_bytes() / EXCESS_PER_NODE)
+            .clamp(*EVICTION_NODES_PER_TURN.start(), *EVICTION_NODES_PER_TURN.end())
+        {
+            // Stop at the end of a sweep, so that one call never visits a leaf twice.
+            let is_sweep_done =
+                self.checkpointer.checkpoint_index.evict(&mut self.paging.eviction_cursor, &mut self.machine);
+            self.paging.sweeps_left -= u8::from(is_sweep_done);
+            if is_sweep_done
+                || limits.excess_bytes() == 0
+                || self.machine.evicted_count() - evicted_before >= EVICTIONS_PER_TURN
+            {
                 break;
             }
         }
-        let evicted = self.machine.away() - before;
-        self.setup.volume.checkpoints.evicted_leaves.add(evicted);
+        let evicted = self.machine.evicted_count() - evicted_before;
+        self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted);
         if evicted > 0 {
-            self.paging.wake();
-        } else if self.paging.laps == 0
-            && limits.memory > 0
+            self.paging.resume_eviction();
+        } else if self.paging.sweeps_left == 0
+            && limits.memory_budget > 0
             && !std::mem::replace(&mut self.paging.has_warned, true)
         {
             tracing::warn!(
@@ -331,16 +362,25 @@ impl Apply {
         true
     }
 
-    /// Marks the leaves of the next command and query as used. Otherwise each one that arrives could displace another.
-    fn keep_awaited_leaves(&mut self) {
-        let wants = &mut self.paging.wants;
-        let next = self.queue.front().and_then(|batch| Command::take(&mut &batch.body()[self.at.offset..]));
-        if let Some(command) = next.filter(|_| !planted::is(Bug::EvictWanted)) {
-            self.machine.wants(&command, wants);
+    /// Marks the leaves of the next command and query as recently used. Otherwise loading one of these leaves could evict
+    /// another.
+    fn touch_awaited_leaves(&mut self) {
+        let prefetch = &mut self.paging.prefetch;
+        let next_command =
+            self.queue.front().and_then(|batch| Command::decode(&mut &batch.body()[self.cursor.offset..]));
+        if let Some(command) = next_command.filter(|_| !planted::is(Bug::EvictWanted)) {
+            self.machine.request_leaves(&command, prefetch);
         }
-        if let Some((reads, at)) = self.reads.parcel.as_ref().filter(|(reads, at)| *at < reads.items.len()) {
-            self.machine.query_wants(reads.items[*at].realm, reads.items[*at].user, reads.query(*at), wants);
+        if let Some((reads, index)) =
+            self.reads.current.as_ref().filter(|(reads, index)| *index < reads.items.len())
+        {
+            self.machine.request_query_leaves(
+                reads.items[*index].realm,
+                reads.items[*index].user,
+                reads.query(*index),
+                prefetch,
+            );
         }
-        wants.clear();
+        prefetch.clear();
     }
 }

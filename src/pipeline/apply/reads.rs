@@ -1,139 +1,139 @@
-//! Answers reads: a bounded share of them in each turn, in the order in which they came. A read of the tree that takes longer is
-//! left to its edge, together with a picture of the tree, so that no write waits for it.
+//! Serves reads in arrival order, with a bounded amount of work per turn. A long read of the tree is offloaded to its edge
+//! together with a read view, so that it does not delay writes.
 
 use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, work};
-use quorate_realms::{Flow, Mark, reply};
+use quorate_realms::{Progress, QueryBudget, reply};
 use quorate_state::RealmId;
-use quorate_state::table::KEYS_AHEAD;
+use quorate_state::table::PREFETCH_KEYS_MAX;
 
 use super::Apply;
 use super::paging::Readiness;
-use super::pictures::Pictures;
-use crate::account::Abandoned;
-use crate::parcel::{Answers, EdgeOut, Reads};
-use crate::reads_after::ReadsAfter;
+use super::read_views::IssuedViews;
+use crate::account::AbandonedReads;
+use crate::deferred_reads::DeferredReads;
+use crate::message::{EdgeOut, ReadResponses, Reads};
 
-/// Records that one turn looks at for reads: half a millisecond of them.
-pub const VISITS: usize = work::RECORDS_PER_TURN;
-/// Bytes of answers that go to an edge together, unless the last one is longer.
-pub(super) const PARCEL_BYTES: usize = 256 << 10;
-/// The most bytes that are reserved for an answer before its size is known.
-const ANSWER_ROOM: usize = 16 << 10;
+/// The number of records that reads may visit per turn, about half a millisecond of work.
+pub const READ_RECORDS_PER_TURN: usize = work::RECORDS_PER_TURN;
+/// Buffered responses are sent to the edge once they reach this size.
+pub(super) const MESSAGE_BYTES: usize = 256 << 10;
+/// The maximum bytes reserved for a response before its size is known.
+const RESPONSE_RESERVE_MAX: usize = 16 << 10;
 
-/// Reads on their way to be answered.
+/// The apply stage's state for reads in progress.
 #[derive(Debug)]
-pub(super) struct Answering {
-    /// Records that a turn looks at.
-    pub visits: usize,
-    mark: Mark,
-    /// By lane.
-    abandoned: Vec<Arc<Abandoned>>,
-    pub pictures: Pictures,
-    /// The reads being answered, the next item of them, and the answers that are not sent yet.
-    pub parcel: Option<(Reads, usize)>,
-    answers: Answers,
-    /// The size of recent answers in bytes: so much is reserved for each of the next ones.
-    answer_bytes: usize,
-    /// By lane: parcels that must be answered before another batch is begun. Empty: they have to be counted again.
-    owed: Vec<usize>,
-    /// Local reads wait until this index is applied: all that this node knew to be decided when it started.
-    opens_at: Index,
-    /// The last batch that was here when `owed` was counted. Later batches may hold writes that were sent after reads that are
-    /// not counted.
-    pub upto: Index,
+pub(super) struct ReadState {
+    /// The number of records that reads may visit per turn.
+    pub records_per_turn: usize,
+    budget: QueryBudget,
+    /// Indexed by edge id.
+    abandoned: Vec<Arc<AbandonedReads>>,
+    pub issued_views: IssuedViews,
+    /// The reads being served, and the index of the next item.
+    pub current: Option<(Reads, usize)>,
+    responses: ReadResponses,
+    /// The average size of recent responses, used to preallocate the response buffer.
+    average_response_bytes: usize,
+    /// For each edge, the number of read messages to serve before the next batch starts. Empty if a recount is needed.
+    pending_messages: Vec<usize>,
+    /// Local reads wait until this index is applied. It is the commit index that this node knew at startup.
+    min_read_index: Index,
+    /// The last queued batch when `pending_messages` was counted. Later batches must wait, because their writes may have been
+    /// sent after reads that are not counted yet.
+    pub apply_limit: Index,
 }
 
-impl Default for Answering {
-    fn default() -> Answering {
-        Answering {
-            visits: VISITS,
-            mark: Mark::default(),
+impl Default for ReadState {
+    fn default() -> ReadState {
+        ReadState {
+            records_per_turn: READ_RECORDS_PER_TURN,
+            budget: QueryBudget::default(),
             abandoned: Vec::new(),
-            pictures: Pictures::default(),
-            parcel: None,
-            answers: Answers::default(),
-            answer_bytes: 0,
-            owed: Vec::new(),
-            opens_at: Index(0),
-            upto: Index(0),
+            issued_views: IssuedViews::default(),
+            current: None,
+            responses: ReadResponses::default(),
+            average_response_bytes: 0,
+            pending_messages: Vec::new(),
+            min_read_index: Index(0),
+            apply_limit: Index(0),
         }
     }
 }
 
 impl Apply {
-    /// No local read is answered before the state has come to this index.
-    pub fn open_at(&mut self, index: Index) {
-        self.reads.opens_at = if planted::is(Bug::ForgetDecided) { Index(0) } else { index };
+    /// Delays local reads until `index` is applied.
+    pub fn set_min_read_index(&mut self, index: Index) {
+        self.reads.min_read_index = if planted::is(Bug::ForgetDecided) { Index(0) } else { index };
     }
 
-    /// Whether local reads may be answered: all that this node knew to be decided when it started is applied.
-    pub(super) fn is_open(&self) -> bool {
-        self.applied >= self.reads.opens_at
+    /// Whether the state has reached the commit index that this node knew at startup.
+    pub(super) fn can_serve_local_reads(&self) -> bool {
+        self.applied >= self.reads.min_read_index
     }
 
     /// Tells the doors which access control is in use.
-    pub(super) fn publish_users(&self) {
-        self.standing.pulse.publish_access_control(&self.machine);
+    pub(super) fn publish_auth_state(&self) {
+        self.cluster_view.live.publish_access_control(&self.machine);
     }
 
     /// Lets this stage skip the reads of closed connections. There is one entry for each edge.
-    pub fn skip_reads(&mut self, abandoned: Vec<Arc<Abandoned>>) {
+    pub fn set_abandoned_reads(&mut self, abandoned: Vec<Arc<AbandonedReads>>) {
         self.reads.abandoned = abandoned;
     }
 
-    /// How many records a turn may look at for reads.
-    pub fn set_read_visits(&mut self, visits: usize) {
-        self.reads.visits = visits;
+    /// Sets the number of records that reads may visit per turn.
+    pub fn set_read_budget(&mut self, records_per_turn: usize) {
+        self.reads.records_per_turn = records_per_turn;
     }
 
     /// All work that this stage has counted, in the unit of `quorate_base::work`.
-    pub fn work(&self) -> usize {
+    pub fn total_work(&self) -> usize {
         self.work
     }
 
-    pub(super) fn count_reads(&mut self) {
-        self.work += self.reads.visits.saturating_sub(self.reads.mark.visits) * work::RECORD;
+    pub(super) fn account_read_work(&mut self) {
+        self.work += self.reads.records_per_turn.saturating_sub(self.reads.budget.visits) * work::RECORD_COST;
     }
 
     pub(super) fn begin_reads(&mut self) {
-        self.reads.mark.visits = self.reads.visits;
+        self.reads.budget.visits = self.reads.records_per_turn;
     }
 
-    /// Answers all local reads that came before the next batch and wait for no write. Returns false if some are left.
-    pub(super) fn answer_local(&mut self) -> bool {
-        if !self.is_open() {
-            // They stay in their lanes, and must not see what is decided later.
-            self.reads.upto = self.reads.opens_at;
+    /// Serves the local reads that arrived before the next batch and do not wait for a write. Returns false if some remain.
+    pub(super) fn serve_local_reads(&mut self) -> bool {
+        if !self.can_serve_local_reads() {
+            // The reads stay in their channels, and must not see batches that commit later.
+            self.reads.apply_limit = self.reads.min_read_index;
             return true;
         }
-        let edges = &self.lanes.edges;
-        if self.reads.owed.is_empty() {
-            self.reads.owed.extend(edges.iter().map(|(_, reads)| reads.len()));
-            self.reads.upto = self.queue.back().map_or(self.applied, |batch| batch.index());
+        let edges = &self.channels.edges;
+        if self.reads.pending_messages.is_empty() {
+            self.reads.pending_messages.extend(edges.iter().map(|(_, reads)| reads.len()));
+            self.reads.apply_limit = self.queue.back().map_or(self.applied, |batch| batch.index());
         }
-        if !self.answer_on() {
+        if !self.continue_reads() {
             return false;
         }
         while let Some(reads) = self.paging.resumed.pop() {
-            if !self.answer(reads) {
+            if !self.serve_reads(reads) {
                 return false;
             }
         }
-        for lane in 0..self.lanes.edges.len() {
-            if !self.answer_ready(lane) {
+        for edge_id in 0..self.channels.edges.len() {
+            if !self.serve_ready_reads(edge_id) {
                 return false;
             }
-            while self.reads.owed[lane] > 0 {
-                if self.lanes.edges[lane].0.room() <= 1 {
+            while self.reads.pending_messages[edge_id] > 0 {
+                if self.channels.edges[edge_id].0.free_slots() <= 1 {
                     return false;
                 }
-                self.reads.owed[lane] -= 1;
-                let Some(reads) = self.lanes.edges[lane].1.take() else { break };
-                let reads = self.reads_after[lane].sift(reads);
-                if !self.answer(reads) {
+                self.reads.pending_messages[edge_id] -= 1;
+                let Some(reads) = self.channels.edges[edge_id].1.try_recv() else { break };
+                let reads = self.deferred_reads[edge_id].defer_blocked(reads);
+                if !self.serve_reads(reads) {
                     return false;
                 }
             }
@@ -141,175 +141,188 @@ impl Apply {
         true
     }
 
-    /// The next reads to answer are those that came while batches were applied.
+    /// Forces a recount, so that the reads that arrived while batches were applied are served next.
     pub(super) fn end_reads(&mut self) {
-        self.reads.owed.clear();
+        self.reads.pending_messages.clear();
     }
 
-    /// Answers the reads whose write is applied. Returns false if some are left: they come before any other command.
-    pub(super) fn answer_ready(&mut self, lane: usize) -> bool {
-        while self.reads_after[lane].is_ready() {
-            if self.reads.parcel.is_some() || self.lanes.edges[lane].0.room() <= 1 {
+    /// Serves the deferred reads whose write has been applied. Returns false if some remain, in which case no command may be
+    /// applied.
+    pub(super) fn serve_ready_reads(&mut self, edge_id: usize) -> bool {
+        while self.deferred_reads[edge_id].has_ready() {
+            if self.reads.current.is_some() || self.channels.edges[edge_id].0.free_slots() <= 1 {
                 return false;
             }
-            let take_ready = self.reads_after[lane].take_ready().expect("checked above");
-            if !self.answer(take_ready) {
+            let reads = self.deferred_reads[edge_id].take_ready().expect("checked above");
+            if !self.serve_reads(reads) {
                 return false;
             }
         }
         true
     }
 
-    /// Answers linearizable reads whose index is applied.
-    pub(super) fn answer_waiting(&mut self) {
-        while self.reads.parcel.is_none()
-            && let Some(mut entry) = self.waiting.first_entry()
+    /// Serves the linearizable reads whose read index has been applied.
+    pub(super) fn serve_linearizable_reads(&mut self) {
+        while self.reads.current.is_none()
+            && let Some(mut entry) = self.waiting_reads.first_entry()
             && (*entry.key() <= self.applied || planted::is(Bug::SkipReadWait))
         {
             let Some(next) = entry.get().first() else {
                 entry.remove();
                 continue;
             };
-            if self.lanes.edges[usize::from(next.lane)].0.room() <= 1 {
+            if self.channels.edges[usize::from(next.edge_id)].0.free_slots() <= 1 {
                 return;
             }
             let reads = entry.get_mut().remove(0);
-            if !self.answer(reads) {
+            if !self.serve_reads(reads) {
                 return;
             }
         }
     }
 
-    /// Returns false if the turn's share is used up before all of them are answered.
-    fn answer(&mut self, reads: Reads) -> bool {
-        assert!(self.reads.parcel.is_none(), "reads overtake others");
+    /// Returns false if some of the reads must wait for a later turn.
+    fn serve_reads(&mut self, reads: Reads) -> bool {
+        assert!(self.reads.current.is_none(), "reads overtake others");
         if reads.items.is_empty() {
             return true;
         }
-        self.reads.parcel = Some((reads, 0));
-        self.answer_on()
+        self.reads.current = Some((reads, 0));
+        self.continue_reads()
     }
 
-    /// Continues with the parcel that was begun. Returns true if none is left.
-    pub(super) fn answer_on(&mut self) -> bool {
-        let has_room = |reads: &Reads| self.lanes.edges[usize::from(reads.lane)].0.room() > 1;
-        let Some((reads, mut at)) = self.reads.parcel.take_if(|(reads, _)| has_room(reads)) else {
-            return self.reads.parcel.is_none();
+    /// Continues serving the current read message. Returns true if none of its reads remain.
+    pub(super) fn continue_reads(&mut self) -> bool {
+        let has_capacity = |reads: &Reads| self.channels.edges[usize::from(reads.edge_id)].0.free_slots() > 1;
+        let Some((reads, mut index)) = self.reads.current.take_if(|(reads, _)| has_capacity(reads)) else {
+            return self.reads.current.is_none();
         };
-        let room = self.reads.answer_bytes * (reads.items.len() - at).min(VISITS);
-        self.reads.answers.bytes.reserve(room.min(PARCEL_BYTES));
-        let through = loop {
-            if at == reads.items.len() {
+        let expected_bytes =
+            self.reads.average_response_bytes * (reads.items.len() - index).min(READ_RECORDS_PER_TURN);
+        self.reads.responses.bytes.reserve(expected_bytes.min(MESSAGE_BYTES));
+        let is_done = loop {
+            if index == reads.items.len() {
                 break true;
             }
-            if self.machine.trim_loans() {
-                self.reads.mark.visits = 0;
+            if self.machine.trim_read_cache() {
+                self.reads.budget.visits = 0;
             }
-            if self.reads.mark.visits == 0 {
+            if self.reads.budget.visits == 0 {
                 break false;
             }
-            if self.reads.answers.bytes.len() >= PARCEL_BYTES && self.reads.mark.at.is_none() {
-                if self.lanes.edges[usize::from(reads.lane)].0.room() <= 1 {
+            if self.reads.responses.bytes.len() >= MESSAGE_BYTES && self.reads.budget.resume.is_none() {
+                if self.channels.edges[usize::from(reads.edge_id)].0.free_slots() <= 1 {
                     break false;
                 }
-                self.send_answers(reads.lane);
+                self.send_responses(reads.edge_id);
             }
-            if at.is_multiple_of(KEYS_AHEAD) && self.reads.mark.at.is_none() {
-                self.prefetch_reads(&reads, at);
+            if index.is_multiple_of(PREFETCH_KEYS_MAX) && self.reads.budget.resume.is_none() {
+                self.prefetch_reads(&reads, index);
             }
-            match self.reads.mark.at.is_none().then(|| self.prepare_query(&reads, at)) {
-                Some(Readiness::Waits) => break false,
+            match self.reads.budget.resume.is_none().then(|| self.prepare_query(&reads, index)) {
+                Some(Readiness::Blocked) => break false,
                 Some(Readiness::Parked) => {
-                    self.reads.mark.spend(1, 0);
-                    at += 1;
+                    self.reads.budget.spend(1, 0);
+                    index += 1;
                     continue;
                 }
                 Some(Readiness::Ready) | None => {}
             }
-            let (item, query) = (reads.items[at], reads.query(at));
-            // Begun in an earlier turn: this turn's whole share is for it.
-            let is_long = self.reads.mark.at.is_some();
-            let Answers { items, bytes, pictures, trees, catalog, .. } = &mut self.reads.answers;
-            let abandoned = self.reads.abandoned.get(usize::from(reads.lane));
+            let (item, query) = (reads.items[index], reads.query(index));
+            // A read that began in an earlier turn gets this turn's whole budget.
+            let is_long = self.reads.budget.resume.is_some();
+            let ReadResponses { items, bytes, kv_views: views, tree_views, catalog, .. } =
+                &mut self.reads.responses;
+            let abandoned = self.reads.abandoned.get(usize::from(reads.edge_id));
             let mut visited = 0;
-            let permission = self.machine.may_ask(item.realm, item.user, query, &mut visited);
-            self.reads.mark.spend(visited, 0);
-            if let Err(refused) = permission {
-                self.reads.mark.spend(1, 0);
-                reply::bare(bytes, refused, self.machine.kv().revision());
-            } else if !is_long && abandoned.is_some_and(|reads| reads.has(item.tag as u32)) {
-                self.reads.mark.spend(1, 0);
-            } else if self.machine.bounces(item.realm, item.user, item.is_linear, query, bytes) {
-                self.reads.mark.spend(1, query.len());
-            } else if let Some(picture) = self.machine.picture(item.realm, query) {
-                self.reads.pictures.add(&self.machine, item.realm, &picture);
-                pictures.push((item.tag, picture));
+            let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visited);
+            self.reads.budget.spend(visited, 0);
+            if let Err(error) = permission {
+                self.reads.budget.spend(1, 0);
+                reply::write_status(bytes, error, self.machine.kv().revision());
+            } else if !is_long && abandoned.is_some_and(|reads| reads.contains(item.tag as u32)) {
+                self.reads.budget.spend(1, 0);
+            } else if self.machine.try_forward_query(
+                item.realm,
+                item.user,
+                item.is_linearizable,
+                query,
+                bytes,
+            ) {
+                self.reads.budget.spend(1, query.len());
+            } else if let Some(view) = self.machine.kv_view(item.realm, query) {
+                self.reads.issued_views.add(&self.machine, item.realm, &view);
+                views.push((item.tag, view));
             } else if item.realm == RealmId::Catalog as u8 {
-                self.reads.pictures.add(
+                self.reads.issued_views.add(
                     &self.machine,
                     item.realm,
-                    catalog.insert(self.machine.catalog(query)),
+                    catalog.insert(self.machine.catalog_view(query)),
                 );
-                self.reads.mark.spend(1, 0);
-            } else if self.machine.read_on(item.realm, query, &mut self.reads.mark, bytes) == Flow::Again {
-                let picture =
-                    is_long.then(|| self.machine.tree_picture(item.realm, query, self.reads.visits));
-                let Some(picture) = picture.flatten() else { continue }; // No visits are left, so the loop ends.
-                bytes.truncate(self.reads.mark.at.as_ref().map_or(bytes.len(), |place| place.start));
+                self.reads.budget.spend(1, 0);
+            } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes)
+                == Progress::Pending
+            {
+                let view =
+                    is_long.then(|| self.machine.tree_view(item.realm, query, self.reads.records_per_turn));
+                let Some(view) = view.flatten() else { continue }; // No visits are left, so the loop ends.
+                bytes.truncate(
+                    self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start),
+                );
                 bytes.extend_from_slice(query);
-                self.reads.pictures.add(&self.machine, item.realm, &picture);
-                trees.push((item.tag, picture));
+                self.reads.issued_views.add(&self.machine, item.realm, &view);
+                tree_views.push((item.tag, view));
             }
-            self.reads.mark.at = None;
+            self.reads.budget.resume = None;
             items.push((item.tag, bytes.len() as u32));
-            at += 1;
+            index += 1;
         };
-        if through || self.reads.mark.at.is_none() {
-            let Answers { items, bytes, .. } = &self.reads.answers;
-            self.reads.answer_bytes = (bytes.len() / items.len().max(1)).min(ANSWER_ROOM);
-            self.send_answers(reads.lane);
+        if is_done || self.reads.budget.resume.is_none() {
+            let ReadResponses { items, bytes, .. } = &self.reads.responses;
+            self.reads.average_response_bytes = (bytes.len() / items.len().max(1)).min(RESPONSE_RESERVE_MAX);
+            self.send_responses(reads.edge_id);
         }
-        if !through {
-            self.reads.parcel = Some((reads, at));
+        if !is_done {
+            self.reads.current = Some((reads, index));
         }
-        through
+        is_done
     }
 
-    /// Whether there are reads that could be answered now, if the last turn had had the time.
-    pub(super) fn owes_answers(&self) -> bool {
-        let waiting = self.waiting.first_key_value();
-        self.reads.parcel.is_some()
+    /// Whether reads that are ready to be served are left over from the last turn.
+    pub(super) fn has_servable_reads(&self) -> bool {
+        let waiting = self.waiting_reads.first_key_value();
+        self.reads.current.is_some()
             || !self.paging.resumed.is_empty()
             || waiting.is_some_and(|(index, _)| *index <= self.applied)
     }
 
-    /// Whether there are reads that must be answered before another command is applied.
-    pub(super) fn must_answer(&self) -> bool {
-        self.reads.parcel.is_some() || self.reads_after.iter().any(ReadsAfter::is_ready)
+    /// Whether any reads must be served before the next command is applied.
+    pub(super) fn has_blocking_reads(&self) -> bool {
+        self.reads.current.is_some() || self.deferred_reads.iter().any(DeferredReads::has_ready)
     }
 
-    /// The state was replaced: a partial answer starts over.
+    /// Discards a partial response after the state has been replaced, so that the read starts over.
     pub(super) fn restart_read(&mut self) {
-        self.reads.pictures.on_state_replaced();
-        if let Some(place) = self.reads.mark.at.take() {
-            self.reads.answers.bytes.truncate(place.start);
+        self.reads.issued_views.on_state_replaced();
+        if let Some(position) = self.reads.budget.resume.take() {
+            self.reads.responses.bytes.truncate(position.start);
         }
     }
 
-    fn send_answers(&mut self, lane: u8) {
-        let answers = Answers { index: self.applied, ..std::mem::take(&mut self.reads.answers) };
-        if !answers.items.is_empty() {
-            self.lanes.edges[usize::from(lane)].0.send(EdgeOut::Answers(answers));
+    fn send_responses(&mut self, edge_id: u8) {
+        let responses = ReadResponses { index: self.applied, ..std::mem::take(&mut self.reads.responses) };
+        if !responses.items.is_empty() {
+            self.channels.edges[usize::from(edge_id)].0.send(EdgeOut::ReadResponses(responses));
         }
     }
 
     /// Prefetches what the next few reads need.
-    fn prefetch_reads(&mut self, reads: &Reads, at: usize) {
-        let group = &reads.items[at..reads.items.len().min(at + KEYS_AHEAD)];
+    fn prefetch_reads(&mut self, reads: &Reads, index: usize) {
+        let group = &reads.items[index..reads.items.len().min(index + PREFETCH_KEYS_MAX)];
         if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
-            let mut queries = [&[][..]; KEYS_AHEAD];
-            (at..).zip(&mut queries[..group.len()]).for_each(|(at, query)| *query = reads.query(at));
-            self.machine.foresee_reads(group[0].realm, &queries[..group.len()]);
+            let mut queries = [&[][..]; PREFETCH_KEYS_MAX];
+            (index..).zip(&mut queries[..group.len()]).for_each(|(index, query)| *query = reads.query(index));
+            self.machine.prefetch_reads(group[0].realm, &queries[..group.len()]);
         }
     }
 }

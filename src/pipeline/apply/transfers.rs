@@ -1,36 +1,36 @@
-//! The apply stage's part in differences: it gives them to members that lag, and receives one if this member does.
+//! Sends checkpoint deltas to lagging members, and receives a delta when this member lags.
 
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos, NodeId};
+use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
-use quorate_journal::parcel::{Base, StoreIn};
-use quorate_state::checkpoint::{Damaged, Ledger};
+use quorate_state::checkpoint::{CheckpointIndex, CorruptionError};
 
 use super::Apply;
-use crate::checkpoints::{Giver, Receiver};
-use crate::parcel::{ApplyOut, Received};
+use crate::checkpoints::{CheckpointReceiver, CheckpointSender};
+use crate::message::{ApplyOut, ReceiveEvent};
 
-/// A transfer ends when the other side has been silent for so long.
-const SILENCE: Nanos = Nanos(30_000_000_000);
-/// The same for a receiver whose own checkpoint is due: only one checkpoint is written at a time.
-const SILENCE_WHEN_DUE: Nanos = Nanos(3_000_000_000);
-/// The most members that are served at a time.
-const GIVERS_MAX: usize = 8;
-/// The receiver's slices of work in one turn.
-const SLICES: usize = 4;
+/// A transfer is aborted after the peer has been silent for this long.
+const IDLE_TIMEOUT: Nanos = Nanos(30_000_000_000);
+/// The idle timeout of a receiver while a local checkpoint is due. It is shorter because only one checkpoint is written at a
+/// time.
+const IDLE_TIMEOUT_CHECKPOINT_DUE: Nanos = Nanos(3_000_000_000);
+/// The maximum number of concurrent outgoing transfers.
+const SENDERS_MAX: usize = 8;
+const RECEIVE_STEPS_PER_TURN: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Transfers {
-    givers: Vec<Giver>,
-    /// The order stage's number for the current attempt to receive.
-    life: u32,
-    /// That attempt has not begun yet. It waits for the own checkpoint, on which it builds.
-    asked: Option<Base>,
-    receiver: Option<Receiver>,
-    /// A difference has failed, so the next attempt asks for the whole state.
-    pub wants_all: bool,
-    /// The own state was dropped to make room for the received one.
+    senders: Vec<CheckpointSender>,
+    /// The id of the current receive attempt, assigned by the order stage.
+    attempt: u32,
+    /// The target of an attempt that has not started. The attempt builds on the local checkpoint, so it waits for that to load.
+    pending_base: Option<Base>,
+    receiver: Option<CheckpointReceiver>,
+    /// Set after a delta fails, so that the next attempt requests the full state.
+    pub needs_full_state: bool,
+    /// The local state was dropped to free memory for the received state.
     pub has_dropped_state: bool,
 }
 
@@ -39,10 +39,10 @@ impl Transfers {
         self.receiver.is_some()
     }
 
-    /// Begins another attempt, or only ends the current one.
-    pub fn receive(&mut self, next: Option<(u32, Base)>) {
-        (self.receiver, self.asked) = (None, next.map(|(_, base)| base));
-        self.life = next.map_or(self.life, |(life, _)| life);
+    /// Cancels the current attempt and schedules `next`, if given.
+    pub fn restart_receive(&mut self, next: Option<(u32, Base)>) {
+        (self.receiver, self.pending_base) = (None, next.map(|(_, base)| base));
+        self.attempt = next.map_or(self.attempt, |(attempt, _)| attempt);
     }
 
     pub fn on_written(&mut self, index: Index) {
@@ -51,134 +51,164 @@ impl Transfers {
 }
 
 impl Apply {
-    /// A peer asks for a part of the difference between its checkpoint at `since` and this root.
-    pub(super) fn give(&mut self, to: NodeId, root: Arc<Root>, since: Index, part: u64) {
-        let (now, givers) = (self.now, &mut self.transfers.givers);
-        if givers.iter_mut().any(|giver| giver.to == to && giver.want(now, &root, since, part)) {
+    /// Handles a peer's request for one part of the delta between its checkpoint at `since` and `root`.
+    pub(super) fn on_part_request(&mut self, to: NodeId, root: Arc<Root>, since: Index, part: u64) {
+        let (now, senders) = (self.now, &mut self.transfers.senders);
+        if senders.iter_mut().any(|sender| sender.to == to && sender.request_part(now, &root, since, part)) {
             return;
         }
-        givers.retain(|giver| giver.to != to);
-        match Giver::new(to, root.clone(), since) {
-            Ok(_) if givers.len() >= GIVERS_MAX => {}
-            Ok(mut giver) => {
-                giver.want(now, &root, since, part);
-                givers.push(giver);
+        senders.retain(|sender| sender.to != to);
+        match CheckpointSender::new(to, root.clone(), since) {
+            Ok(_) if senders.len() >= SENDERS_MAX => {}
+            Ok(mut sender) => {
+                sender.request_part(now, &root, since, part);
+                senders.push(sender);
             }
-            Err(why) => self.cannot_give(&root, &why),
+            Err(error) => self.on_send_error(&root, &error),
         }
     }
 
-    fn cannot_give(&mut self, root: &Root, why: &Damaged) {
-        tracing::error!(index = %root.index, "this checkpoint cannot be read for a peer: {why}");
-        if let Damaged::Check { at } = why {
-            root.strip(at / root.strip_bytes)
+    fn on_send_error(&mut self, root: &Root, error: &CorruptionError) {
+        tracing::error!(index = %root.index, "this checkpoint cannot be read for a peer: {error}");
+        if let CorruptionError::Checksum { offset } = error {
+            root.extent(offset / root.extent_bytes)
                 .into_iter()
-                .for_each(|strip| self.checkpointer.on_damaged(strip));
+                .for_each(|extent| self.checkpointer.on_damaged(extent));
         }
-        self.notify_order(ApplyOut::CannotGive { index: root.index });
+        self.notify_order(ApplyOut::CheckpointUnreadable { index: root.index });
     }
 
-    /// Calls `work` for each giver, and ends those for which it fails.
-    fn for_givers(&mut self, mut work: impl FnMut(&mut Apply, &mut Giver) -> Result<(), Damaged>) {
-        let mut givers = std::mem::take(&mut self.transfers.givers);
-        givers.retain_mut(|giver| {
-            work(self, giver).inspect_err(|why| self.cannot_give(giver.root(), why)).is_ok()
+    /// Calls `action` for each sender, and drops the senders for which it fails.
+    fn for_each_sender(
+        &mut self,
+        mut action: impl FnMut(&mut Apply, &mut CheckpointSender) -> Result<(), CorruptionError>,
+    ) {
+        let mut senders = std::mem::take(&mut self.transfers.senders);
+        senders.retain_mut(|sender| {
+            action(self, sender).inspect_err(|error| self.on_send_error(sender.root(), error)).is_ok()
         });
-        self.transfers.givers = givers;
+        self.transfers.senders = senders;
     }
 
-    pub(super) fn on_transfer_bytes(&mut self, ticket: u64, bytes: &[u8]) {
-        self.for_givers(|_, giver| giver.take(ticket, bytes));
-        if let Some(Err(why)) = self.transfers.receiver.as_mut().map(|receiver| receiver.take(ticket, bytes))
+    pub(super) fn on_transfer_bytes(&mut self, request_id: u64, bytes: &[u8]) {
+        self.for_each_sender(|_, sender| sender.on_read(request_id, bytes));
+        if let Some(Err(error)) =
+            self.transfers.receiver.as_mut().map(|receiver| receiver.on_read(request_id, bytes))
         {
-            self.cannot_receive(&why);
+            self.on_receive_error(&error);
         }
     }
 
     pub(super) fn on_part(&mut self, part: Vec<u8>) {
-        self.setup.volume.checkpoints.received_bytes.add(part.len() as u64);
+        self.checkpoint_config.volume.checkpoints.received_bytes.add(part.len() as u64);
         if let Some(receiver) = &mut self.transfers.receiver {
             receiver.push(self.now, part);
         }
     }
 
-    fn report(&mut self, news: Received) {
-        self.notify_order(ApplyOut::Receiving(self.transfers.life, news));
+    fn report_receive_event(&mut self, event: ReceiveEvent) {
+        self.notify_order(ApplyOut::ReceiveProgress(self.transfers.attempt, event));
     }
 
-    fn cannot_receive(&mut self, why: &Damaged) {
-        tracing::error!("a peer's checkpoint cannot be received: {why}; asking for the whole state");
-        self.setup.volume.checkpoints.unfit_differences.add(matches!(why, Damaged::Shape(_)).into());
-        (self.transfers.receiver, self.transfers.wants_all) = (None, true);
-        self.report(Received::Failed);
+    fn on_receive_error(&mut self, error: &CorruptionError) {
+        tracing::error!("a peer's checkpoint cannot be received: {error}; asking for the whole state");
+        self.checkpoint_config
+            .volume
+            .checkpoints
+            .unfit_differences
+            .add(matches!(error, CorruptionError::Malformed(_)).into());
+        (self.transfers.receiver, self.transfers.needs_full_state) = (None, true);
+        self.report_receive_event(ReceiveEvent::Failed);
     }
 
     fn begin_receiving(&mut self, base: Base) {
-        if let Some(lost) = self.checkpointer.abandon(self.now) {
-            self.notify_order(lost);
+        if let Some(event) = self.checkpointer.abandon(self.now) {
+            self.notify_order(event);
         }
-        let on =
-            self.checkpointer.root.clone().filter(|own| own.index <= base.index && !self.transfers.wants_all);
-        let (since, empty) =
-            (on.as_ref().map_or(Index(0), |own| own.index), Ledger::new(self.setup.strip_bytes));
-        let ledger = if on.is_some() { &self.checkpointer.ledger } else { &empty };
-        self.transfers.receiver = Some(Receiver::new(self.now, base, ledger, on.clone()));
+        let parent = self
+            .checkpointer
+            .root
+            .clone()
+            .filter(|local| local.index <= base.index && !self.transfers.needs_full_state);
+        let (since, empty_index) = (
+            parent.as_ref().map_or(Index(0), |local| local.index),
+            CheckpointIndex::new(self.checkpoint_config.extent_bytes),
+        );
+        let checkpoint_index =
+            if parent.is_some() { &self.checkpointer.checkpoint_index } else { &empty_index };
+        self.transfers.receiver =
+            Some(CheckpointReceiver::new(self.now, base, checkpoint_index, parent.clone()));
         tracing::info!(index = %base.index, %since, "receiving the changes of the state from a peer");
         let index = base.index;
-        self.report(Received::Store(StoreIn::CheckpointBegin { index, whole: 0, allowance: None, on }));
-        self.report(Received::Store(StoreIn::Hurry { index: Some(index) }));
-        self.report(Received::Since(since));
+        self.report_receive_event(ReceiveEvent::Store(StoreIn::CheckpointBegin {
+            index,
+            total_bytes: 0,
+            log_allowance_bytes: None,
+            parent,
+        }));
+        self.report_receive_event(ReceiveEvent::Store(StoreIn::Unthrottle { index: Some(index) }));
+        self.report_receive_event(ReceiveEvent::NeedsChangesSince(since));
     }
 
-    /// Does a slice of each transfer. Returns when there is more.
-    pub(super) fn turn_transfers(&mut self) -> Nanos {
-        let (now, mut next) = (self.now, Nanos::MAX);
-        self.transfers.givers.retain(|giver| now < giver.asked_at.plus(SILENCE));
-        self.for_givers(|apply, giver| {
-            giver.work()?;
-            while let Some(read) = giver.read(&mut apply.tickets) {
+    /// Runs a bounded amount of work for each transfer. Returns the time of the next poll.
+    pub(super) fn poll_transfers(&mut self) -> Nanos {
+        let (now, mut deadline) = (self.now, Nanos::MAX);
+        self.transfers.senders.retain(|sender| now < sender.last_request_at.plus(IDLE_TIMEOUT));
+        self.for_each_sender(|apply, sender| {
+            sender.step()?;
+            while let Some(read) = sender.next_read(&mut apply.request_ids) {
                 apply.notify_order(ApplyOut::Store(read));
             }
-            while let Some((part, bytes)) = giver.next_part() {
-                apply.setup.volume.checkpoints.given_bytes.add(bytes.len() as u64);
-                apply.notify_order(ApplyOut::Part { to: giver.to, index: giver.root().index, part, bytes });
+            while let Some((part, bytes)) = sender.next_part() {
+                apply.checkpoint_config.volume.checkpoints.given_bytes.add(bytes.len() as u64);
+                apply.notify_order(ApplyOut::DeltaPart {
+                    to: sender.to,
+                    index: sender.root().index,
+                    part,
+                    bytes,
+                });
             }
-            next = next.min(if giver.has_work() { now } else { giver.asked_at.plus(SILENCE) });
+            deadline =
+                deadline.min(if sender.has_work() { now } else { sender.last_request_at.plus(IDLE_TIMEOUT) });
             Ok(())
         });
-        if let Some(base) = self.transfers.asked.take_if(|_| self.loading.is_none()) {
+        if let Some(base) = self.transfers.pending_base.take_if(|_| self.loader.is_none()) {
             self.begin_receiving(base);
         }
-        next.min(self.receive_some())
+        deadline.min(self.poll_receiver())
     }
 
-    fn receive_some(&mut self) -> Nanos {
-        for _ in 0..SLICES {
+    fn poll_receiver(&mut self) -> Nanos {
+        for _ in 0..RECEIVE_STEPS_PER_TURN {
             let Some(receiver) = self.transfers.receiver.as_mut().filter(|receiver| receiver.has_work())
             else {
                 break;
             };
             match receiver.step() {
-                Ok(news) => news.into_iter().for_each(|news| self.report(news)),
-                Err(why) => self.cannot_receive(&why),
+                Ok(event) => event.into_iter().for_each(|event| self.report_receive_event(event)),
+                Err(error) => self.on_receive_error(&error),
             }
         }
         while let Some(read) =
-            self.transfers.receiver.as_mut().and_then(|receiver| receiver.read(&mut self.tickets))
+            self.transfers.receiver.as_mut().and_then(|receiver| receiver.next_read(&mut self.request_ids))
         {
             self.notify_order(ApplyOut::Store(read));
         }
         let Some(receiver) = &self.transfers.receiver else { return Nanos::MAX };
-        if !receiver.is_starved() {
+        if !receiver.needs_input() {
             return if receiver.has_work() { self.now } else { Nanos::MAX };
         }
-        let is_due = self.checkpointer.begins_at(self.applied) < Nanos::MAX;
-        let until = receiver.heard_at.plus(if is_due { SILENCE_WHEN_DUE } else { SILENCE });
-        if self.now < until {
-            return until;
+        let is_checkpoint_due = self.checkpointer.next_start_time(self.applied) < Nanos::MAX;
+        let deadline = receiver.last_part_at.plus(if is_checkpoint_due {
+            IDLE_TIMEOUT_CHECKPOINT_DUE
+        } else {
+            IDLE_TIMEOUT
+        });
+        if self.now < deadline {
+            return deadline;
         }
         self.transfers.receiver = None;
-        self.report(Received::Failed);
+        self.report_receive_event(ReceiveEvent::Failed);
         self.now
     }
 }

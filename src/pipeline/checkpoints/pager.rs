@@ -1,28 +1,28 @@
-//! Reads the leaves that are on disk only. Those that commands and queries wait for come first.
+//! Reads evicted leaves from disk. Leaves that block a command or query have priority.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_journal::message::StoreIn;
 use quorate_journal::pages::Root;
-use quorate_journal::parcel::StoreIn;
-use quorate_state::Wants;
-use quorate_state::checkpoint::{Bringer, Fill, Ledger, Parts, span_of};
-use quorate_state::table::Want;
+use quorate_state::PrefetchSet;
+use quorate_state::checkpoint::{CheckpointIndex, LeafLoader, Preloader, StateParts, covering_range};
+use quorate_state::table::LeafRequest;
 
-use super::Tickets;
+use super::RequestIds;
 
-/// Reads in flight: of leaves that are needed, and of whole strips in the background.
-const LEAF_READS: usize = 64;
-const STRIP_READS: usize = 2;
+/// Limits on reads in flight: on-demand reads of leaves, and background reads of whole extents.
+const LEAF_READS_MAX: usize = 64;
+const EXTENT_READS_MAX: usize = 2;
 /// No further read of needed leaves begins while so many bytes are in flight.
-const READ_BYTES: usize = 8 << 20;
-/// The look-ahead in the log pauses while so many leaves wait for their reads.
-const AHEAD: usize = 1024;
+const READ_BYTES_MAX: usize = 8 << 20;
+/// Prefetching for queued batches pauses while this many leaves are waiting to be read.
+const PREFETCH_QUEUE_MAX: usize = 1024;
 /// Adjacent leaves share a read of up to this many bytes.
-const RUN_BYTES: u64 = 128 << 10;
+const MERGED_READ_BYTES_MAX: u64 = 128 << 10;
 
-/// At any time, at most one command waits for leaves, and one query that holds up the later ones.
+/// An operation that is blocked on leaves. At most one command and one query are blocked at a time.
 #[derive(Clone, Copy, Debug)]
 pub enum Waiter {
     Command,
@@ -30,168 +30,183 @@ pub enum Waiter {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum LeafState {
     Queued,
     Reading,
-    /// It was damaged in two reads, and has to come from a peer.
-    Rotten,
+    /// Two reads of the leaf failed, so it must be fetched from a peer.
+    Corrupt,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    First,
-    /// The first fault may have been in the reading.
-    Repeated,
+enum ReadKind {
+    Initial,
+    /// The second attempt, in case the first error was transient.
+    Retry,
     Background,
 }
 
 #[derive(Default)]
 pub struct Pager {
     /// Leaves to read, the most urgent first. A leaf may be listed twice.
-    queue: VecDeque<Want>,
-    again: Wants,
-    /// By position: the leaves that were requested and have not arrived.
-    states: BTreeMap<u64, State>,
-    pending: BTreeMap<u64, (Kind, Wants)>,
+    queue: VecDeque<LeafRequest>,
+    retries: PrefetchSet,
+    /// The state of each leaf that is requested but not yet loaded, keyed by offset.
+    states: BTreeMap<u64, LeafState>,
+    in_flight: BTreeMap<u64, (ReadKind, PrefetchSet)>,
+    /// The offsets of the leaves that each `Waiter` is blocked on.
     awaited: [BTreeSet<u64>; 2],
-    /// The positions of leaves whose requests have ended since the caller last emptied this list.
-    pub ended: Vec<u64>,
-    /// Leaves that were found to be rotten since then.
-    pub rotten: Wants,
-    pub bringer: Bringer,
-    /// After a start with enough memory: the leaves to read in the background, and from when on.
-    pub fill: Option<(Nanos, Fill)>,
-    strip_reads: usize,
+    /// The offsets of leaves whose requests have completed. The caller drains this list.
+    pub completed: Vec<u64>,
+    /// Newly found corrupt leaves. The `LeafRepairer` drains this list.
+    pub corrupt: PrefetchSet,
+    pub loader: LeafLoader,
+    /// Loads the remaining leaves in the background after startup, from the given time on, while memory allows.
+    pub preloader: Option<(Nanos, Preloader)>,
+    extent_reads: usize,
     read_bytes: usize,
 }
 
 impl Pager {
-    pub fn is_awaited(&self, waiter: Waiter) -> bool {
+    pub fn is_blocked(&self, waiter: Waiter) -> bool {
         !self.awaited[waiter as usize].is_empty()
     }
 
-    pub fn awaits(&self, at: u64) -> bool {
-        self.awaited.iter().any(|awaited| awaited.contains(&at))
+    pub fn has_waiter_for(&self, offset: u64) -> bool {
+        self.awaited.iter().any(|awaited| awaited.contains(&offset))
     }
 
-    pub fn is_rotten(&self, at: u64) -> bool {
-        self.states.get(&at) == Some(&State::Rotten)
+    pub fn is_corrupt(&self, offset: u64) -> bool {
+        self.states.get(&offset) == Some(&LeafState::Corrupt)
     }
 
     /// Requests these leaves ahead of all others.
-    pub fn demand(&mut self, waiter: Option<Waiter>, wants: &[Want]) {
-        for want in wants.iter().rev() {
-            if *self.states.entry(want.at()).or_insert(State::Queued) == State::Queued {
-                self.queue.push_front(*want);
+    pub fn request_urgent(&mut self, waiter: Option<Waiter>, leaves: &[LeafRequest]) {
+        for leaf in leaves.iter().rev() {
+            if *self.states.entry(leaf.offset()).or_insert(LeafState::Queued) == LeafState::Queued {
+                self.queue.push_front(*leaf);
             }
-            waiter.into_iter().for_each(|waiter| _ = self.awaited[waiter as usize].insert(want.at()));
+            waiter.into_iter().for_each(|waiter| _ = self.awaited[waiter as usize].insert(leaf.offset()));
         }
     }
 
     /// Requests leaves that will be needed soon.
-    pub fn expect(&mut self, wants: &[Want]) {
-        for want in wants {
-            self.states.entry(want.at()).or_insert_with(|| {
-                self.queue.push_back(*want);
-                State::Queued
+    pub fn prefetch(&mut self, leaves: &[LeafRequest]) {
+        for leaf in leaves {
+            self.states.entry(leaf.offset()).or_insert_with(|| {
+                self.queue.push_back(*leaf);
+                LeafState::Queued
             });
         }
     }
 
-    /// Whether more leaves may be requested in advance.
-    pub fn looks_ahead(&self) -> bool {
-        self.queue.len() < AHEAD
+    pub fn can_prefetch(&self) -> bool {
+        self.queue.len() < PREFETCH_QUEUE_MAX
     }
 
-    /// The leaf is in memory, or the table no longer has it.
-    pub fn end(&mut self, at: u64) {
-        if self.states.remove(&at).is_some() {
-            self.awaited.iter_mut().for_each(|awaited| _ = awaited.remove(&at));
-            self.ended.push(at);
+    /// Completes the request for a leaf that is now in memory or no longer part of its table.
+    pub fn complete(&mut self, offset: u64) {
+        if self.states.remove(&offset).is_some() {
+            self.awaited.iter_mut().for_each(|awaited| _ = awaited.remove(&offset));
+            self.completed.push(offset);
         }
     }
 
-    /// The next read of leaves that were requested.
-    pub fn read(&mut self, root: &Arc<Root>, tickets: &mut Tickets) -> Option<StoreIn> {
-        while self.pending.len() < LEAF_READS && self.read_bytes < READ_BYTES {
-            let (kind, mut wants) = match self.again.pop() {
-                Some(want) => (Kind::Repeated, vec![want]),
-                None => (Kind::First, self.next_run()?),
+    /// Returns the next disk read to issue for the requested leaves.
+    pub fn next_read(&mut self, root: &Arc<Root>, request_ids: &mut RequestIds) -> Option<StoreIn> {
+        while self.in_flight.len() < LEAF_READS_MAX && self.read_bytes < READ_BYTES_MAX {
+            let (kind, mut leaves) = match self.retries.pop() {
+                Some(leaf) => (ReadKind::Retry, vec![leaf]),
+                None => (ReadKind::Initial, self.next_run()?),
             };
-            // A leaf that has changed since its request may lie in a strip that is free by now.
-            wants.extract_if(.., |want| !is_in(root, want)).for_each(|want| self.end(want.at()));
-            match wants.windows(2).all(|pair| pair[0].away.home.is_just_before(pair[1].away.home)) {
-                true if !wants.is_empty() => return Some(self.begin(kind, wants, root, tickets)),
-                _ => self.again.append(&mut wants),
+            // A leaf that has changed since it was requested may be in an extent that has been freed.
+            leaves
+                .extract_if(.., |leaf| !is_in_checkpoint(root, leaf))
+                .for_each(|leaf| self.complete(leaf.offset()));
+            match leaves
+                .windows(2)
+                .all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location))
+            {
+                true if !leaves.is_empty() => return Some(self.start_read(kind, leaves, root, request_ids)),
+                _ => self.retries.append(&mut leaves),
             }
         }
         None
     }
 
-    /// Takes the next leaves of the queue that one read covers. `None`: the queue is empty.
-    fn next_run(&mut self) -> Option<Wants> {
-        let mut run = Wants::new();
-        let joins = |run: &Wants, next: &Want| {
+    /// Dequeues the next run of leaves that a single read can cover. Returns `None` if the queue is empty.
+    fn next_run(&mut self) -> Option<PrefetchSet> {
+        let mut run = PrefetchSet::new();
+        let can_merge = |run: &PrefetchSet, next: &LeafRequest| {
             run.last().is_none_or(|last| {
-                last.away.home.is_just_before(next.away.home) && next.at() < run[0].at() + RUN_BYTES
+                last.leaf_ref.location.can_coalesce(next.leaf_ref.location)
+                    && next.offset() < run[0].offset() + MERGED_READ_BYTES_MAX
             })
         };
-        while let Some(want) = self.queue.front().copied().filter(|next| joins(&run, next)) {
+        while let Some(leaf) = self.queue.front().copied().filter(|next| can_merge(&run, next)) {
             self.queue.pop_front();
-            if let Some(state) = self.states.get_mut(&want.at()).filter(|state| **state == State::Queued) {
-                *state = State::Reading;
-                run.push(want);
+            if let Some(state) =
+                self.states.get_mut(&leaf.offset()).filter(|state| **state == LeafState::Queued)
+            {
+                *state = LeafState::Reading;
+                run.push(leaf);
             }
         }
         (!run.is_empty()).then_some(run)
     }
 
-    fn begin(&mut self, kind: Kind, wants: Wants, root: &Arc<Root>, tickets: &mut Tickets) -> StoreIn {
-        let (ticket, (at, len)) = (tickets.next(), span_of(&wants));
-        self.pending.insert(ticket, (kind, wants));
+    fn start_read(
+        &mut self,
+        kind: ReadKind,
+        leaves: PrefetchSet,
+        root: &Arc<Root>,
+        request_ids: &mut RequestIds,
+    ) -> StoreIn {
+        let (request_id, (offset, len)) = (request_ids.next(), covering_range(&leaves));
+        self.in_flight.insert(request_id, (kind, leaves));
         self.read_bytes += len;
-        StoreIn::PagesRead { ticket, root: root.clone(), at, len }
+        StoreIn::PagesRead { request_id, root: root.clone(), offset, len }
     }
 
-    /// Does a slice of the work that precedes the reads in the background. Returns true if more is left.
-    pub fn prepare_fill(&mut self, ledger: &Ledger) -> bool {
-        ledger.has_index() && self.fill.as_mut().is_some_and(|(_, fill)| fill.sort(ledger))
+    /// Scans part of the checkpoint index for leaves to preload. Returns true if more remains.
+    pub fn prepare_preload(&mut self, checkpoint_index: &CheckpointIndex) -> bool {
+        checkpoint_index.has_index()
+            && self.preloader.as_mut().is_some_and(|(_, preloader)| preloader.scan_index(checkpoint_index))
     }
 
-    /// The next read in the background.
-    pub fn read_strip(&mut self, root: &Arc<Root>, tickets: &mut Tickets) -> Option<StoreIn> {
-        self.fill.take_if(|(_, fill)| fill.is_done());
-        let (_, fill) = self.fill.as_mut().filter(|_| self.strip_reads < STRIP_READS)?;
-        let saved = |mut wants: Wants| {
-            wants.retain(|want| is_in(root, want));
-            (!wants.is_empty()).then_some(wants)
+    /// Returns the next background read to issue.
+    pub fn next_preload_read(&mut self, root: &Arc<Root>, request_ids: &mut RequestIds) -> Option<StoreIn> {
+        self.preloader.take_if(|(_, preloader)| preloader.is_done());
+        let (_, preloader) = self.preloader.as_mut().filter(|_| self.extent_reads < EXTENT_READS_MAX)?;
+        let retain_in_checkpoint = |mut leaves: PrefetchSet| {
+            leaves.retain(|leaf| is_in_checkpoint(root, leaf));
+            (!leaves.is_empty()).then_some(leaves)
         };
-        let wants = std::iter::from_fn(|| fill.next_group()).find_map(saved)?;
-        self.strip_reads += 1;
-        Some(self.begin(Kind::Background, wants, root, tickets))
+        let leaves = std::iter::from_fn(|| preloader.next_group()).find_map(retain_in_checkpoint)?;
+        self.extent_reads += 1;
+        Some(self.start_read(ReadKind::Background, leaves, root, request_ids))
     }
 
-    /// Takes the bytes of a read; none if the disk could not read them. Returns the number of leaves that it was for.
-    pub fn take(&mut self, parts: &mut impl Parts, ticket: u64, bytes: &[u8]) -> usize {
-        let Some((kind, wants)) = self.pending.remove(&ticket) else { return 0 };
-        self.strip_reads -= usize::from(kind == Kind::Background);
-        let (at, len) = span_of(&wants);
+    /// Handles a completed read. `bytes` is empty if the read failed. Returns the number of leaves that the read covered.
+    pub fn on_read(&mut self, parts: &mut impl StateParts, request_id: u64, bytes: &[u8]) -> usize {
+        let Some((kind, leaves)) = self.in_flight.remove(&request_id) else { return 0 };
+        self.extent_reads -= usize::from(kind == ReadKind::Background);
+        let (offset, len) = covering_range(&leaves);
         self.read_bytes -= len;
-        for &want in &wants {
-            match (self.bringer.bring(parts, want, at, bytes), kind) {
-                (Ok(()), _) => self.end(want.at()),
-                (Err(_), Kind::Background) => self.expect(&[want]),
-                (Err(_), Kind::First) => self.again.push(want),
-                (Err(_), Kind::Repeated) => {
-                    self.states.insert(want.at(), State::Rotten);
-                    self.rotten.push(want);
+        for &leaf in &leaves {
+            match (self.loader.load(parts, leaf, offset, bytes), kind) {
+                (Ok(()), _) => self.complete(leaf.offset()),
+                (Err(_), ReadKind::Background) => self.prefetch(&[leaf]),
+                (Err(_), ReadKind::Initial) => self.retries.push(leaf),
+                (Err(_), ReadKind::Retry) => {
+                    self.states.insert(leaf.offset(), LeafState::Corrupt);
+                    self.corrupt.push(leaf);
                 }
             }
         }
-        wants.len()
+        leaves.len()
     }
 }
 
-fn is_in(root: &Root, want: &Want) -> bool {
-    want.away.home.strips(root.strip_bytes).all(|number| root.strip(number).is_some())
+fn is_in_checkpoint(root: &Root, leaf: &LeafRequest) -> bool {
+    leaf.leaf_ref.location.extents(root.extent_bytes).all(|number| root.extent(number).is_some())
 }

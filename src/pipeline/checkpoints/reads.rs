@@ -1,4 +1,4 @@
-//! Performs the reads of work on a checkpoint: through the store, or with blocking calls.
+//! Reads checkpoint data, either asynchronously through the store stage or with blocking calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,54 +7,58 @@ use std::sync::atomic::Ordering;
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{DiskFault, File, PageReader};
 use quorate_base::{BlockMut, Nanos};
+use quorate_journal::message::StoreIn;
 use quorate_journal::pages::Root;
-use quorate_journal::parcel::StoreIn;
-use quorate_state::checkpoint::{Damaged, Fetch, Read, Reading};
-use quorate_state::table::Want;
+use quorate_state::checkpoint::{CorruptionError, LeafReader, ReadRequest, ReadTask};
+use quorate_state::table::LeafRequest;
 
-use super::{Setup, Tickets};
-use crate::volume::Volume;
+use super::{CheckpointConfig, RequestIds};
+use crate::volume::VolumeStats;
 
-/// The reads in flight: their number, and their bytes.
-const READS: usize = 64;
-const READ_BYTES: usize = 8 << 20;
-/// A blocked reader looks so often for a repaired leaf, and at this interval.
-const LOOKS: usize = 1500;
-const LOOK: Nanos = Nanos(2_000_000);
+const READS_IN_FLIGHT_MAX: usize = 64;
+const BYTES_IN_FLIGHT_MAX: usize = 8 << 20;
+/// How many times a blocked reader polls for a repaired leaf.
+const REPAIR_POLLS_MAX: usize = 1500;
+const REPAIR_POLL_INTERVAL: Nanos = Nanos(2_000_000);
 
-/// The reads of one piece of work. A read that fails is repeated once, because the fault may have been in the reading.
-pub struct Reads {
+/// Schedules the reads of one `ReadTask`. A failed read is retried once, because the error may be transient.
+pub struct ReadScheduler {
     pub root: Arc<Root>,
-    /// By ticket, each with whether it is the second attempt.
-    pending: BTreeMap<u64, (Read, bool)>,
-    bytes: usize,
-    again: Vec<Read>,
+    /// Reads in flight, keyed by request id. The flag is true for a retry.
+    pending: BTreeMap<u64, (ReadRequest, bool)>,
+    in_flight_bytes: usize,
+    retries: Vec<ReadRequest>,
 }
 
-impl Reads {
-    pub fn new(root: Arc<Root>) -> Reads {
-        Reads { root, pending: BTreeMap::new(), bytes: 0, again: Vec::new() }
+impl ReadScheduler {
+    pub fn new(root: Arc<Root>) -> ReadScheduler {
+        ReadScheduler { root, pending: BTreeMap::new(), in_flight_bytes: 0, retries: Vec::new() }
     }
 
     /// The next read to start, if any.
-    pub fn next(&mut self, work: &mut impl Reading, tickets: &mut Tickets) -> Option<StoreIn> {
-        if self.pending.len() >= READS || self.bytes >= READ_BYTES {
+    pub fn next_read(&mut self, task: &mut impl ReadTask, request_ids: &mut RequestIds) -> Option<StoreIn> {
+        if self.pending.len() >= READS_IN_FLIGHT_MAX || self.in_flight_bytes >= BYTES_IN_FLIGHT_MAX {
             return None;
         }
-        let is_repeated = !self.again.is_empty();
-        let (read, ticket) = (self.again.pop().or_else(|| work.next_read())?, tickets.next());
-        self.pending.insert(ticket, (read, is_repeated));
-        self.bytes += read.len;
-        Some(StoreIn::PagesRead { ticket, root: self.root.clone(), at: read.at, len: read.len })
+        let is_retry = !self.retries.is_empty();
+        let (read, request_id) = (self.retries.pop().or_else(|| task.next_read())?, request_ids.next());
+        self.pending.insert(request_id, (read, is_retry));
+        self.in_flight_bytes += read.len;
+        Some(StoreIn::PagesRead { request_id, root: self.root.clone(), offset: read.offset, len: read.len })
     }
 
-    /// Takes the bytes of a read, and ignores those of other work.
-    pub fn take(&mut self, work: &mut impl Reading, ticket: u64, bytes: &[u8]) -> Result<(), Damaged> {
-        let Some((read, is_repeated)) = self.pending.remove(&ticket) else { return Ok(()) };
-        self.bytes -= read.len;
-        match work.take(&read, bytes) {
-            Err(Damaged::Check { .. }) if !is_repeated => self.again.push(read),
-            taken => taken?,
+    /// Passes a completed read to `task`. Ignores reads that this scheduler did not issue.
+    pub fn on_read(
+        &mut self,
+        task: &mut impl ReadTask,
+        request_id: u64,
+        bytes: &[u8],
+    ) -> Result<(), CorruptionError> {
+        let Some((read, is_retry)) = self.pending.remove(&request_id) else { return Ok(()) };
+        self.in_flight_bytes -= read.len;
+        match task.on_read(&read, bytes) {
+            Err(CorruptionError::Checksum { .. }) if !is_retry => self.retries.push(read),
+            result => result?,
         }
         Ok(())
     }
@@ -63,12 +67,12 @@ impl Reads {
 /// Reads a range of a checkpoint's stream with blocking calls. Returns no bytes if that fails.
 pub fn read_blocking(
     root: &Root,
-    (at, len): (u64, usize),
+    (position, len): (u64, usize),
     mut read: impl FnMut(File, u64, &mut [u8]) -> Result<(), DiskFault>,
 ) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);
-    for extent in root.extents(at, len).unwrap_or_default() {
-        let mut pages = BlockMut::zeroed(extent.pages);
+    for extent in root.plan_reads(position, len).unwrap_or_default() {
+        let mut pages = BlockMut::zeroed(extent.aligned_len);
         if read(extent.file, extent.offset, pages.bytes_mut()).is_err() {
             return Vec::new();
         }
@@ -77,20 +81,21 @@ pub fn read_blocking(
     bytes
 }
 
-/// Reads the away leaves of tables and of their views. The store keeps the root's strips intact while this refers to it.
-struct Shelf {
+/// Reads evicted leaves for tables and their views. The store stage does not reuse the root's extents while this reader holds the
+/// root.
+struct BlockingLeafReader {
     root: Arc<Root>,
     reader: Arc<dyn PageReader>,
-    volume: Arc<Volume>,
+    volume: Arc<VolumeStats>,
     sleep: fn(Nanos),
 }
 
-impl Setup {
-    /// `None`: this node cannot leave leaves on disk.
-    pub fn shelf(&self, root: &Arc<Root>) -> Option<Arc<dyn Fetch>> {
+impl CheckpointConfig {
+    /// Returns `None` if this node has no page reader, and therefore cannot evict leaves.
+    pub fn leaf_reader(&self, root: &Arc<Root>) -> Option<Arc<dyn LeafReader>> {
         let root =
             if planted::is(Bug::PictureHoldsNothing) { Arc::new(Root::clone(root)) } else { root.clone() };
-        Some(Arc::new(Shelf {
+        Some(Arc::new(BlockingLeafReader {
             root,
             reader: self.reader.clone()?,
             volume: self.volume.clone(),
@@ -99,28 +104,33 @@ impl Setup {
     }
 }
 
-impl Fetch for Shelf {
-    fn read(&self, at: u64, len: usize) -> Vec<u8> {
+impl LeafReader for BlockingLeafReader {
+    fn read(&self, position: u64, len: usize) -> Vec<u8> {
         self.volume.blocking_reads.fetch_add(1, Ordering::Relaxed);
-        read_blocking(&self.root, (at, len), |file, offset, into| self.reader.read(file, offset, into))
+        read_blocking(&self.root, (position, len), |file, offset, buf| self.reader.read(file, offset, buf))
     }
 
-    /// The wait is in vain if this thread also runs a stage that the repair needs.
-    fn await_repair(&self, want: Want) -> Option<Vec<u8>> {
-        let look = || {
-            self.volume.damage().repaired.iter().find(|(of, _)| *of == want).map(|(_, bytes)| bytes.clone())
+    /// Reports the damaged leaf and polls for its repair. Times out if this thread also runs a stage that the repair needs.
+    fn await_repair(&self, leaf: LeafRequest) -> Option<Vec<u8>> {
+        let find_repaired = || {
+            self.volume
+                .damage()
+                .repaired
+                .iter()
+                .find(|(repaired_leaf, _)| *repaired_leaf == leaf)
+                .map(|(_, bytes)| bytes.clone())
         };
-        look().or_else(|| {
-            self.volume.damage().reported.push(want);
-            self.volume.has_reports.store(true, Ordering::Release);
-            (0..LOOKS).find_map(|_| {
-                (self.sleep)(LOOK);
-                look()
+        find_repaired().or_else(|| {
+            self.volume.damage().reported.push(leaf);
+            self.volume.has_damage_reports.store(true, Ordering::Release);
+            (0..REPAIR_POLLS_MAX).find_map(|_| {
+                (self.sleep)(REPAIR_POLL_INTERVAL);
+                find_repaired()
             })
         })
     }
 
-    fn give_up(&self, why: &Damaged) {
-        self.reader.start_over(&format!("the checkpoint at {} is damaged: {why}", self.root.index));
+    fn on_fatal_damage(&self, error: &CorruptionError) {
+        self.reader.restart(&format!("the checkpoint at {} is damaged: {error}", self.root.index));
     }
 }

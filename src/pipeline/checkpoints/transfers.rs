@@ -1,140 +1,153 @@
-//! The two ends of a difference: the giver reads one of its checkpoints, and the receiver writes a new one.
+//! The two ends of a delta transfer. The sender reads one of its checkpoints, and the receiver writes a new checkpoint.
 
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos, NodeId};
+use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
-use quorate_journal::parcel::{Base, StoreIn};
-use quorate_state::checkpoint::{Damaged, Giving, Ledger, Receipt, Receiving};
+use quorate_state::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, DeltaSender, ReceiveStep};
 
-use super::Tickets;
-use super::reads::Reads;
-use crate::parcel::Received;
+use super::RequestIds;
+use super::reads::ReadScheduler;
+use crate::message::ReceiveEvent;
 
-/// Strips that the store has and that are not durable yet.
-const IN_FLIGHT: usize = 16;
-/// A peer that asks for more parts at a time is ignored.
-const OWED_MAX: usize = 64;
+/// The maximum number of extents that have been sent to the store stage but are not yet durable.
+const EXTENTS_IN_FLIGHT_MAX: usize = 16;
+/// Further requests from a peer are ignored while this many parts are pending.
+const PENDING_PARTS_MAX: usize = 64;
 
-/// Makes the parts for one peer.
-pub struct Giver {
+/// Produces the parts of a delta for one peer.
+pub struct CheckpointSender {
     pub to: NodeId,
     since: Index,
-    giving: Giving,
-    reads: Reads,
+    delta: DeltaSender,
+    reads: ReadScheduler,
     /// The time of the peer's last request.
-    pub asked_at: Nanos,
+    pub last_request_at: Nanos,
 }
 
-impl Giver {
-    pub fn new(to: NodeId, root: Arc<Root>, since: Index) -> Result<Giver, Damaged> {
-        let giving = Giving::new(&root.manifest, root.strip_bytes, since.0)?;
-        Ok(Giver { to, since, giving, reads: Reads::new(root), asked_at: Nanos(0) })
+impl CheckpointSender {
+    pub fn new(to: NodeId, root: Arc<Root>, since: Index) -> Result<CheckpointSender, CorruptionError> {
+        let delta = DeltaSender::new(&root.manifest, root.extent_bytes, since.0)?;
+        Ok(CheckpointSender { to, since, delta, reads: ReadScheduler::new(root), last_request_at: Nanos(0) })
     }
 
     pub fn root(&self) -> &Arc<Root> {
         &self.reads.root
     }
 
-    /// Returns false if only a new giver can make this part.
-    pub fn want(&mut self, now: Nanos, root: &Arc<Root>, since: Index, part: u64) -> bool {
-        self.asked_at = now;
+    /// Returns false if the caller must create a new sender to serve this part.
+    pub fn request_part(&mut self, now: Nanos, root: &Arc<Root>, since: Index, part: u64) -> bool {
+        self.last_request_at = now;
         let is_same = Arc::ptr_eq(root, self.root()) && since == self.since;
-        is_same && (self.giving.owed() >= OWED_MAX || self.giving.want(part))
+        is_same && (self.delta.pending_parts() >= PENDING_PARTS_MAX || self.delta.request_part(part))
     }
 
     pub fn has_work(&self) -> bool {
-        self.giving.has_work()
+        self.delta.has_work()
     }
 
-    pub fn work(&mut self) -> Result<(), Damaged> {
-        if self.has_work() { self.giving.work() } else { Ok(()) }
+    pub fn step(&mut self) -> Result<(), CorruptionError> {
+        if self.has_work() { self.delta.step() } else { Ok(()) }
     }
 
-    pub fn read(&mut self, tickets: &mut Tickets) -> Option<StoreIn> {
-        self.reads.next(&mut self.giving, tickets)
+    pub fn next_read(&mut self, request_ids: &mut RequestIds) -> Option<StoreIn> {
+        self.reads.next_read(&mut self.delta, request_ids)
     }
 
-    pub fn take(&mut self, ticket: u64, bytes: &[u8]) -> Result<(), Damaged> {
-        self.reads.take(&mut self.giving, ticket, bytes)
+    pub fn on_read(&mut self, request_id: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
+        self.reads.on_read(&mut self.delta, request_id, bytes)
     }
 
     pub fn next_part(&mut self) -> Option<(u64, Vec<u8>)> {
-        self.giving.next_part()
+        self.delta.next_part()
     }
 }
 
 /// Writes the checkpoint at `base` from a peer's parts.
-pub struct Receiver {
+pub struct CheckpointReceiver {
     base: Base,
-    receiving: Receiving,
-    /// Of the own checkpoint, if the difference builds on one.
-    reads: Option<Reads>,
+    delta: DeltaReceiver,
+    /// Reads the local checkpoint, if the delta builds on one.
+    reads: Option<ReadScheduler>,
     in_flight: usize,
-    /// The root waits for the last strips.
-    root: Option<StoreIn>,
+    /// The write of the root, held back until all extents are durable.
+    pending_root: Option<StoreIn>,
     is_done: bool,
-    /// The time of the last part.
-    pub heard_at: Nanos,
+    /// When the last part arrived.
+    pub last_part_at: Nanos,
 }
 
-impl Receiver {
-    /// `ledger` describes `root`.
-    pub fn new(now: Nanos, base: Base, ledger: &Ledger, root: Option<Arc<Root>>) -> Receiver {
-        let (receiving, reads) = (Receiving::new(ledger), root.map(Reads::new));
-        Receiver { base, receiving, reads, in_flight: 0, root: None, is_done: false, heard_at: now }
+impl CheckpointReceiver {
+    /// `checkpoint_index` describes `root`.
+    pub fn new(
+        now: Nanos,
+        base: Base,
+        checkpoint_index: &CheckpointIndex,
+        root: Option<Arc<Root>>,
+    ) -> CheckpointReceiver {
+        let (delta, reads) = (DeltaReceiver::new(checkpoint_index), root.map(ReadScheduler::new));
+        CheckpointReceiver {
+            base,
+            delta,
+            reads,
+            in_flight: 0,
+            pending_root: None,
+            is_done: false,
+            last_part_at: now,
+        }
     }
 
     pub fn push(&mut self, now: Nanos, part: Vec<u8>) {
-        self.heard_at = now;
-        self.receiving.push(part);
+        self.last_part_at = now;
+        self.delta.push(part);
     }
 
-    pub fn queued(&self) -> usize {
-        self.receiving.queued()
+    pub fn queued_parts(&self) -> usize {
+        self.delta.queued_parts()
     }
 
     pub fn on_written(&mut self, index: Index) {
         self.in_flight = self.in_flight.saturating_sub(usize::from(index == self.base.index));
     }
 
-    /// Whether it can only continue when the next part has come.
-    pub fn is_starved(&self) -> bool {
-        !self.is_done && self.receiving.is_starved()
+    /// Whether the receiver is blocked until the next part arrives.
+    pub fn needs_input(&self) -> bool {
+        !self.is_done && self.delta.is_starved()
     }
 
     pub fn has_work(&self) -> bool {
         match self.is_done {
-            true => self.root.is_some() && self.in_flight == 0,
-            false => self.receiving.has_work() && self.in_flight < IN_FLIGHT,
+            true => self.pending_root.is_some() && self.in_flight == 0,
+            false => self.delta.has_work() && self.in_flight < EXTENTS_IN_FLIGHT_MAX,
         }
     }
 
-    /// Does a slice of work. Returns a message for the order stage, if there is one.
-    pub fn step(&mut self) -> Result<Option<Received>, Damaged> {
+    /// Runs one bounded step. Returns an event for the order stage, if any.
+    pub fn step(&mut self) -> Result<Option<ReceiveEvent>, CorruptionError> {
         if self.is_done {
-            return Ok(self.root.take().map(Received::Store));
+            return Ok(self.pending_root.take().map(ReceiveEvent::Store));
         }
-        Ok(match self.receiving.step()? {
-            Receipt::More => None,
-            Receipt::Taken => Some(Received::Taken),
-            Receipt::Strip(number, block) => {
+        Ok(match self.delta.step()? {
+            ReceiveStep::More => None,
+            ReceiveStep::PartConsumed => Some(ReceiveEvent::PartConsumed),
+            ReceiveStep::Extent(number, block) => {
                 self.in_flight += 1;
-                Some(Received::Store(StoreIn::Strip { index: self.base.index, number, block }))
+                Some(ReceiveEvent::Store(StoreIn::WriteExtent { index: self.base.index, number, block }))
             }
-            Receipt::Done { manifest, strips } => {
-                (self.is_done, self.root) =
-                    (true, Some(StoreIn::CheckpointRoot { base: self.base, strips, manifest }));
+            ReceiveStep::Done { manifest, extents } => {
+                (self.is_done, self.pending_root) =
+                    (true, Some(StoreIn::CheckpointRoot { base: self.base, extents, manifest }));
                 None
             }
         })
     }
 
-    pub fn read(&mut self, tickets: &mut Tickets) -> Option<StoreIn> {
-        self.reads.as_mut()?.next(&mut self.receiving, tickets)
+    pub fn next_read(&mut self, request_ids: &mut RequestIds) -> Option<StoreIn> {
+        self.reads.as_mut()?.next_read(&mut self.delta, request_ids)
     }
 
-    pub fn take(&mut self, ticket: u64, bytes: &[u8]) -> Result<(), Damaged> {
-        self.reads.as_mut().map_or(Ok(()), |reads| reads.take(&mut self.receiving, ticket, bytes))
+    pub fn on_read(&mut self, request_id: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
+        self.reads.as_mut().map_or(Ok(()), |reads| reads.on_read(&mut self.delta, request_id, bytes))
     }
 }

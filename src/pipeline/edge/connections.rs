@@ -1,9 +1,9 @@
-//! The connections of one edge lane: sessions, input that is not processed yet, and output that is not sent yet.
+//! The connections of one edge, with their sessions, unprocessed input and unsent output.
 //!
-//! Every call of a session goes through `with`, which updates the connection afterwards: its alarm is queued, its output is
-//! scheduled, and its input is offered again. Idle connections own no buffers.
+//! Every call into a session goes through `with_session`, which then queues the session's timer, schedules its output, and
+//! schedules a retry of its buffered input. Idle connections own no buffers.
 
-mod cuts;
+mod disconnect;
 mod input;
 mod list;
 mod memory;
@@ -14,67 +14,70 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use list::Listing;
-use memory::Memory;
+use memory::MemoryTracker;
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, Origin, work};
-use quorate_doors::{AnySession, Bounds, Cx, Doors, Link, PendingRequests, Usage, place};
+use quorate_doors::{AnySession, Cx, Doors, Link, PendingRequests, RequestLimits, Usage, door_index};
 use quorate_observe::Throttle;
 
+use crate::edge::admin::EdgeAdminHandle;
 use crate::edge::counters::Counters;
-use crate::edge::doors::Accepted;
-use crate::edge::limits::Limits;
-use crate::edge::roster::Roster;
+use crate::edge::doors::AcceptedConnection;
+use crate::edge::limits::ConnectionLimits;
 
-/// Why input is kept although it may contain complete frames.
+/// The reason why buffered input is not processed, although it may contain complete frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Held {
+enum InputBlock {
     /// Nothing is held back. At most an incomplete frame is buffered.
-    No,
+    Unblocked,
+    /// Too many requests are in flight.
     Permits,
+    /// The session is busy.
     Session,
+    /// Unsent output exceeds the high-water mark.
     Output,
 }
 
 struct Connection {
     generation: u32,
-    from: IpAddr,
-    port: u16,
-    /// The place of its door in the list of doors.
-    door: u8,
+    remote_ip: IpAddr,
+    remote_port: u16,
+    /// The index into the list of doors.
+    door_index: u8,
     /// `None` once the connection has ended for the door and only its last output is being sent.
     session: Option<AnySession>,
     link: Link,
-    inbox: Vec<u8>,
-    /// Bytes that `inbox` must have before the session is called again.
-    need: usize,
-    held: Held,
+    input: Vec<u8>,
+    /// Bytes that `input` must have before the session is called again.
+    needed_bytes: usize,
+    input_block: InputBlock,
     paused: bool,
-    /// Bytes that the network has taken but not sent; 0: no send is in flight.
-    sending: usize,
-    /// The memory of that send, and when it started.
+    /// The length of the send in flight, or 0 if there is none.
+    sending_bytes: usize,
+    /// The buffer capacity of the send in flight.
     sending_capacity: usize,
-    moved_at: Nanos,
-    /// What the account has charged for this connection.
+    send_started_at: Nanos,
+    /// The memory currently charged to the account for this connection.
     usage: Usage,
-    /// Something waits for the send in flight: more output, input, or the end of the connection.
-    is_behind: bool,
+    /// More output, blocked input or a close is waiting for the send in flight to complete.
+    is_blocked_on_send: bool,
     is_dirty: bool,
     is_retrying: bool,
-    /// Its session waits for a permit: it is called when another request may enter.
+    /// The session is waiting for a permit, and is called when another request can be admitted.
     is_parked: bool,
-    /// The client has read the output that its session was waiting for. The session is called in the next turn, even if it has
-    /// moved its alarm since.
+    /// The output that the session was waiting on has drained. The session is called in the next turn, even if it has since
+    /// rescheduled its timer.
     is_woken: bool,
-    /// The earliest entry for this connection among the alarms.
-    alarm_queued: Nanos,
-    /// Commands and queries since the last list for operators.
-    issued: u32,
+    /// The deadline of this connection's earliest entry in `timers`.
+    queued_timer_at: Nanos,
+    /// Commands and queries issued since an operator last listed the connections.
+    request_count: u32,
 }
 
 impl Connection {
     /// Bytes of output that the client has not read.
-    fn unsent(&self) -> usize {
-        self.link.unsent() + self.sending
+    fn unsent_bytes(&self) -> usize {
+        self.link.unsent_bytes() + self.sending_bytes
     }
 }
 
@@ -82,122 +85,126 @@ pub(super) struct Connections {
     pub(super) now: Nanos,
     pub(super) pending: PendingRequests,
     pub(super) counters: Arc<Counters>,
-    pub(super) roster: Arc<Roster>,
+    pub(super) admin_handle: Arc<EdgeAdminHandle>,
     listing: Listing,
     serving: bool,
-    limits: Limits,
+    limits: ConnectionLimits,
     slots: Vec<Option<Connection>>,
-    open: usize,
+    open_count: usize,
     /// Connections whose session was called, or that have output or are about to close.
     dirty: Vec<ConnId>,
-    /// Connections whose session may want its input now.
+    /// Connections whose blocked input should be retried.
     retry: Vec<ConnId>,
     /// Connections that wait for a permit, the oldest first.
     parked: VecDeque<ConnId>,
-    alarms: BinaryHeap<Reverse<(Nanos, ConnId)>>,
+    timers: BinaryHeap<Reverse<(Nanos, ConnId)>>,
     /// The next connection to notify that `serving` has changed.
-    telling: Option<usize>,
+    notify_cursor: Option<usize>,
     /// The next connection to be checked for a stalled send.
-    sweeping: Option<usize>,
+    sweep_cursor: Option<usize>,
     sweep_at: Nanos,
-    sends_under_way: usize,
-    /// Connections where something waits for a send in flight.
-    behind: usize,
+    sends_in_flight: usize,
+    /// The number of connections with `is_blocked_on_send` set.
+    send_blocked_count: usize,
     /// Bytes of output that clients have not read.
-    unsent: usize,
-    pub(super) memory: Memory,
-    throttle: Throttle<(&'static str, IpAddr)>,
-    /// All work so far, in the unit of `quorate_base::work`, and the amount at which this turn has used its budget.
+    unsent_bytes: usize,
+    pub(super) memory: MemoryTracker,
+    log_throttle: Throttle<(&'static str, IpAddr)>,
+    /// The total work so far, in the unit of `quorate_base::work`.
     pub(super) work: usize,
-    turn_end: usize,
-    /// The longest call of this round, in bytes written, and its connection.
-    longest: (Nanos, usize, ConnId),
+    /// The value of `work` at which this turn's budget is spent.
+    turn_work_limit: usize,
+    /// The most expensive session call of this round, as (time, bytes of work, connection).
+    largest_call: (Nanos, usize, ConnId),
 }
 
-/// Connections visited by one slice of a walk over all of them.
-const WALK: usize = 1000;
+/// The number of connections that a scan visits per turn.
+const CONNECTIONS_PER_TURN: usize = 1000;
 
-/// The longest send that the network finishes by itself after its connection is closed.
-const SHORT_SEND: usize = 16 << 10;
+/// A connection may be closed while a send of up to this size is in flight. The network layer completes the send.
+const SHORT_SEND_BYTES: usize = 16 << 10;
 
 impl Connections {
-    pub(super) fn new(origin: Origin, bounds: Bounds, limits: Limits) -> Connections {
+    pub(super) fn new(
+        origin: Origin,
+        request_limits: RequestLimits,
+        limits: ConnectionLimits,
+    ) -> Connections {
         let counters = Counters::default();
-        counters.connections_max.set(limits.connections as u64);
-        counters.writes_pending_max.set(bounds.writes as u64);
-        counters.write_bytes_pending_max.set(bounds.write_bytes as u64);
-        counters.reads_pending_max.set(bounds.reads as u64);
+        counters.connections_max.set(limits.connections_max as u64);
+        counters.writes_pending_max.set(request_limits.writes as u64);
+        counters.write_bytes_pending_max.set(request_limits.write_bytes as u64);
+        counters.reads_pending_max.set(request_limits.reads as u64);
         Connections {
             now: Nanos(0),
-            pending: PendingRequests::new(origin, bounds),
+            pending: PendingRequests::new(origin, request_limits),
             counters: Arc::new(counters),
-            roster: Arc::default(),
+            admin_handle: Arc::default(),
             listing: Listing::default(),
             serving: false,
             limits,
             slots: Vec::new(),
-            open: 0,
+            open_count: 0,
             dirty: Vec::new(),
             retry: Vec::new(),
             parked: VecDeque::new(),
-            alarms: BinaryHeap::new(),
-            telling: None,
-            sweeping: None,
+            timers: BinaryHeap::new(),
+            notify_cursor: None,
+            sweep_cursor: None,
             sweep_at: Nanos::MAX,
-            sends_under_way: 0,
-            behind: 0,
-            unsent: 0,
-            memory: Memory::new(bounds.reads),
-            throttle: Throttle::default(),
+            sends_in_flight: 0,
+            send_blocked_count: 0,
+            unsent_bytes: 0,
+            memory: MemoryTracker::new(request_limits.reads),
+            log_throttle: Throttle::default(),
             work: 0,
-            turn_end: work::TURN,
-            longest: (Nanos(0), 0, ConnId { slot: 0, generation: 0 }),
+            turn_work_limit: work::TURN_BUDGET,
+            largest_call: (Nanos(0), 0, ConnId { slot: 0, generation: 0 }),
         }
     }
 
     pub(super) fn begin_turn(&mut self, now: Nanos) {
         self.now = now;
-        self.turn_end = self.work + work::TURN;
-        self.throttle.due(now, |text, suppressed| {
+        self.turn_work_limit = self.work + work::TURN_BUDGET;
+        self.log_throttle.flush(now, |text, suppressed| {
             tracing::warn!("{suppressed} similar events in the last minute: {text}")
         });
     }
 
-    /// Counts one more step of work. Returns false if the turn has done enough.
-    pub(super) fn step(&mut self, bytes: usize) -> bool {
-        let has_time = !self.is_budget_spent();
-        self.work += work::CALL + bytes + std::mem::take(&mut self.pending.spent);
-        has_time
+    /// Charges one call and `bytes` to this turn's work budget. Returns false if the budget was already spent.
+    pub(super) fn charge_work(&mut self, bytes: usize) -> bool {
+        let has_budget = !self.is_budget_spent();
+        self.work += work::CALL_COST + bytes + std::mem::take(&mut self.pending.work_spent);
+        has_budget
     }
 
-    /// Whether this turn has passed on as much to sessions as a turn may.
+    /// Whether this turn has used up its work budget.
     pub(super) fn is_budget_spent(&self) -> bool {
-        self.work >= self.turn_end
+        self.work >= self.turn_work_limit
     }
 
-    /// Whether a session may now want input that was kept for it.
-    pub(super) fn has_kept_input(&self) -> bool {
+    /// Whether any connection has buffered input that is ready for a retry.
+    pub(super) fn has_buffered_input(&self) -> bool {
         !self.retry.is_empty()
     }
 
-    pub(super) fn awaits_sent(&self) -> bool {
-        self.behind > 0
+    pub(super) fn is_blocked_on_send(&self) -> bool {
+        self.send_blocked_count > 0
     }
 
-    /// Updates the gauges.
-    pub(super) fn gauge(&mut self) {
+    pub(super) fn update_gauges(&mut self) {
         let counters = &self.counters;
-        let (writes, bytes) = self.pending.writing();
-        counters.connections.set(self.open as u64);
-        counters.unsent_bytes.set(self.unsent as u64);
+        let (writes, bytes) = self.pending.pending_writes();
+        counters.connections.set(self.open_count as u64);
+        counters.unsent_bytes.set(self.unsent_bytes as u64);
         counters.parked_now.set(self.parked.len() as u64);
         counters.writes_pending.set(writes as u64);
         counters.write_bytes_pending.set(bytes as u64);
-        counters.reads_pending.set(self.pending.reading() as u64);
-        counters.touches_dropped.set(self.pending.touches_dropped);
+        counters.reads_pending.set(self.pending.read_count() as u64);
+        counters.touches_dropped.set(self.pending.keep_alives_dropped);
     }
 
-    pub(super) fn has(&self, conn: ConnId) -> bool {
+    pub(super) fn contains(&self, conn: ConnId) -> bool {
         let connection = self.slots.get(conn.slot as usize).and_then(Option::as_ref);
         connection.is_some_and(|connection| connection.generation == conn.generation)
     }
@@ -205,24 +212,24 @@ impl Connections {
     /// Returns `None` if the connection is gone.
     pub(super) fn door_of(&self, conn: ConnId) -> Option<usize> {
         let connection = self.slots.get(conn.slot as usize)?.as_ref()?;
-        (connection.generation == conn.generation).then_some(usize::from(connection.door))
+        (connection.generation == conn.generation).then_some(usize::from(connection.door_index))
     }
 
     pub(super) fn accept(
         &mut self,
         doors: &mut Doors,
         conn: ConnId,
-        accepted: &Accepted,
+        accepted: &AcceptedConnection,
         net: &mut impl Net,
     ) {
         let mut link = Link::default();
         let mut cx = Cx::new(self.now, conn, self.serving, &mut link, &mut self.pending);
-        let Accepted { at, from, by } = accepted;
-        if by.is_some() {
+        let AcceptedConnection { listener, remote_addr, identity } = accepted;
+        if identity.is_some() {
             cx.mark_authenticated();
         }
-        let session = match self.open < self.limits.connections {
-            true => doors.open(&mut cx, *at, *from, by.as_deref()),
+        let session = match self.open_count < self.limits.connections_max {
+            true => doors.open(&mut cx, *listener, *remote_addr, identity.as_deref()),
             false => None,
         };
         if session.is_none() {
@@ -235,66 +242,68 @@ impl Connections {
             self.slots.resize_with(slot + 1, || None);
         }
         assert!(self.slots[slot].is_none(), "the network assigned slot {slot} twice");
-        // A door may refuse a client at once. `with` skips connections that are closing, so this one is scheduled here.
-        self.unsent += link.unsent();
-        let is_leaving = link.closing.is_some();
+        // A door may reject a client immediately. `with_session` skips closing connections, so the close must be scheduled here.
+        self.unsent_bytes += link.unsent_bytes();
+        let is_closing = link.close_reason.is_some();
         self.slots[slot] = Some(Connection {
             generation: conn.generation,
-            from: accepted.from.ip(),
-            port: accepted.from.port(),
-            door: place(accepted.at.door) as u8,
+            remote_ip: accepted.remote_addr.ip(),
+            remote_port: accepted.remote_addr.port(),
+            door_index: door_index(accepted.listener.door) as u8,
             session,
             link,
-            inbox: Vec::new(),
-            need: 1,
-            held: Held::No,
+            input: Vec::new(),
+            needed_bytes: 1,
+            input_block: InputBlock::Unblocked,
             paused: false,
-            sending: 0,
-            moved_at: Nanos(0),
+            sending_bytes: 0,
+            send_started_at: Nanos(0),
             sending_capacity: 0,
             usage: Usage::default(),
-            is_behind: false,
-            is_dirty: is_leaving,
+            is_blocked_on_send: false,
+            is_dirty: is_closing,
             is_retrying: false,
             is_parked: false,
             is_woken: false,
-            alarm_queued: Nanos::MAX,
-            issued: 0,
+            queued_timer_at: Nanos::MAX,
+            request_count: 0,
         });
-        self.open += 1;
+        self.open_count += 1;
         self.counters.accepted.add(1);
-        if is_leaving {
+        if is_closing {
             self.dirty.push(conn);
         }
-        self.with(conn, |_, _| {});
+        self.with_session(conn, |_, _| {});
     }
 
     /// Calls `f` for the session of `conn`, then updates the connection. Returns `None` if it is gone or closing.
-    pub(super) fn with<R>(
+    pub(super) fn with_session<R>(
         &mut self,
         conn: ConnId,
         f: impl FnOnce(&mut AnySession, &mut Cx<'_>) -> R,
     ) -> Option<R> {
         let connection = find(&mut self.slots, conn)?;
-        if connection.link.closing.is_some() {
+        if connection.link.close_reason.is_some() {
             return None;
         }
         let session = connection.session.as_mut()?;
-        let (before, issued) = (connection.link.unsent(), self.pending.issued);
+        let (unsent_before, issued_before) = (connection.link.unsent_bytes(), self.pending.issued_count);
         let mut cx = Cx::new(self.now, conn, self.serving, &mut connection.link, &mut self.pending);
         let result = f(session, &mut cx);
-        connection.issued = connection.issued.saturating_add((self.pending.issued - issued) as u32);
-        self.unsent += connection.link.unsent() - before;
-        let work = connection.link.unsent() - before + std::mem::take(&mut self.pending.spent);
-        self.work += work::CALL + work;
-        if work >= self.longest.1 || self.longest.0 != self.now {
-            self.longest = (self.now, work, conn);
+        connection.request_count =
+            connection.request_count.saturating_add((self.pending.issued_count - issued_before) as u32);
+        self.unsent_bytes += connection.link.unsent_bytes() - unsent_before;
+        let work =
+            connection.link.unsent_bytes() - unsent_before + std::mem::take(&mut self.pending.work_spent);
+        self.work += work::CALL_COST + work;
+        if work >= self.largest_call.1 || self.largest_call.0 != self.now {
+            self.largest_call = (self.now, work, conn);
         }
         if !connection.is_dirty {
             connection.is_dirty = true;
             self.dirty.push(conn);
         }
-        if !connection.is_retrying && connection.held == Held::Session {
+        if !connection.is_retrying && connection.input_block == InputBlock::Session {
             connection.is_retrying = true;
             self.retry.push(conn);
         }
@@ -302,97 +311,99 @@ impl Connections {
             connection.is_parked = true;
             self.parked.push_back(conn);
         }
-        if connection.link.alarm < connection.alarm_queued {
-            connection.alarm_queued = connection.link.alarm;
-            self.alarms.push(Reverse((connection.link.alarm, conn)));
+        if connection.link.alarm < connection.queued_timer_at {
+            connection.queued_timer_at = connection.link.alarm;
+            self.timers.push(Reverse((connection.link.alarm, conn)));
         }
         Some(result)
     }
 
     /// Handles a completed send. Returns true if more work was waiting for it.
     pub(super) fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) -> bool {
-        self.pending.give_back(buffer);
+        self.pending.recycle_buffer(buffer);
         let Some(connection) = find(&mut self.slots, conn) else { return false };
-        self.unsent -= std::mem::take(&mut connection.sending);
+        self.unsent_bytes -= std::mem::take(&mut connection.sending_bytes);
         connection.usage.responses -= connection.sending_capacity;
         self.memory.usage.responses -= std::mem::take(&mut connection.sending_capacity);
-        self.sends_under_way -= 1;
-        self.behind -= usize::from(std::mem::take(&mut connection.is_behind));
-        if !connection.is_dirty && (connection.link.closing.is_some() || connection.link.unsent() > 0) {
+        self.sends_in_flight -= 1;
+        self.send_blocked_count -= usize::from(std::mem::take(&mut connection.is_blocked_on_send));
+        if !connection.is_dirty
+            && (connection.link.close_reason.is_some() || connection.link.unsent_bytes() > 0)
+        {
             connection.is_dirty = true;
             self.dirty.push(conn);
         }
         if !connection.is_retrying
-            && connection.held == Held::Output
-            && connection.link.unsent() <= self.limits.out_high_bytes
+            && connection.input_block == InputBlock::Output
+            && connection.link.unsent_bytes() <= self.limits.output_high_water_bytes
         {
             connection.is_retrying = true;
             self.retry.push(conn);
         }
-        if std::mem::take(&mut connection.link.awaits_reader) {
+        if std::mem::take(&mut connection.link.awaits_drain) {
             connection.is_woken = true;
-            connection.alarm_queued = self.now;
-            self.alarms.push(Reverse((self.now, conn)));
+            connection.queued_timer_at = self.now;
+            self.timers.push(Reverse((self.now, conn)));
         }
         !(self.dirty.is_empty() && self.retry.is_empty()) || self.deadline() <= self.now
     }
 
-    pub(super) fn on_ended(&mut self, doors: &mut Doors, conn: ConnId) {
+    pub(super) fn on_closed(&mut self, doors: &mut Doors, conn: ConnId) {
         self.counters.ended.add(1);
         self.remove(doors, conn);
     }
 
-    /// Sends all output that waits for each connection, in one send.
+    /// Starts at most one send for each connection with pending output, and finishes closing connections.
     pub(super) fn flush(&mut self, doors: &mut Doors, net: &mut impl Net) {
         self.pending.authenticated.drain(..).for_each(|conn| net.mark_authenticated(conn));
-        for (conn, why) in std::mem::take(&mut self.pending.late) {
-            self.log_timeout(conn, why);
+        for (conn, reason) in std::mem::take(&mut self.pending.timed_out) {
+            self.log_timeout(conn, reason);
         }
-        for (conn, why) in std::mem::take(&mut self.pending.evicted) {
-            self.with(conn, |_, cx| cx.hang_up(why));
+        for (conn, reason) in std::mem::take(&mut self.pending.evicted) {
+            self.with_session(conn, |_, cx| cx.close(reason));
         }
         let mut dirty = std::mem::take(&mut self.dirty);
         for conn in dirty.drain(..) {
-            self.flush_one(doors, conn, net);
+            self.flush_connection(doors, conn, net);
         }
         self.dirty = dirty;
         self.close_revoked(doors, net);
-        self.make_room(doors, net);
+        self.enforce_memory_limit(doors, net);
         self.abandon_reads();
     }
 
-    fn flush_one(&mut self, doors: &mut Doors, conn: ConnId, net: &mut impl Net) {
+    fn flush_connection(&mut self, doors: &mut Doors, conn: ConnId, net: &mut impl Net) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         connection.is_dirty = false;
-        if connection.sending == 0
-            && let Some(buffer) = connection.link.next_piece()
+        if connection.sending_bytes == 0
+            && let Some(buffer) = connection.link.next_chunk()
         {
-            (connection.sending, connection.moved_at) = (buffer.len(), self.now);
+            (connection.sending_bytes, connection.send_started_at) = (buffer.len(), self.now);
             // TLS holds an encrypted copy.
             connection.sending_capacity =
                 buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
-            self.sends_under_way += 1;
+            self.sends_in_flight += 1;
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
             if self.sweep_at == Nanos::MAX {
-                self.sweep_at = self.now.plus(self.limits.stall);
+                self.sweep_at = self.now.plus(self.limits.stall_timeout);
             }
             net.send(conn, buffer);
         }
-        if connection.link.unsent() == 0 && connection.link.owns_buffer() {
-            self.pending.give_back(connection.link.forget_output());
+        if connection.link.unsent_bytes() == 0 && connection.link.owns_buffer() {
+            self.pending.recycle_buffer(connection.link.discard_output());
         }
-        self.note_pending_output(conn);
-        self.measure(doors, conn, net);
+        self.update_send_blocked(conn);
+        self.update_usage(doors, conn, net);
         let Some(connection) = find(&mut self.slots, conn) else { return };
-        if connection.link.closing.is_some() {
+        if connection.link.close_reason.is_some() {
             self.end_session(doors, conn);
-            // If more output waits behind a send in flight, `on_sent` schedules the connection again.
-            // It does the same after a long send, which must stay in the account.
+            // If output is queued behind the send in flight, `on_sent` reschedules the connection. The close also waits for a
+            // large send, whose buffer must stay charged to the account.
             let is_done = |connection: &mut Connection| {
-                connection.link.unsent() == 0
-                    && (connection.sending <= SHORT_SEND
-                        || self.now.since(connection.moved_at) >= self.limits.stall)
+                connection.link.unsent_bytes() == 0
+                    && (connection.sending_bytes <= SHORT_SEND_BYTES
+                        || self.now.since(connection.send_started_at) >= self.limits.stall_timeout)
             };
             if find(&mut self.slots, conn).is_some_and(is_done) {
                 self.counters.hung_up.add(1);
@@ -402,36 +413,39 @@ impl Connections {
         }
     }
 
-    /// Notes whether something waits for a send in flight.
-    fn note_pending_output(&mut self, conn: ConnId) {
+    /// Sets `is_blocked_on_send` if output, input or a close is waiting for the send in flight.
+    fn update_send_blocked(&mut self, conn: ConnId) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
-        let waits = connection.link.unsent() > 0
-            || connection.link.closing.is_some()
-            || connection.held == Held::Output;
-        if connection.sending > 0 && waits && !std::mem::replace(&mut connection.is_behind, true) {
-            self.behind += 1;
+        let is_waiting = connection.link.unsent_bytes() > 0
+            || connection.link.close_reason.is_some()
+            || connection.input_block == InputBlock::Output;
+        if connection.sending_bytes > 0
+            && is_waiting
+            && !std::mem::replace(&mut connection.is_blocked_on_send, true)
+        {
+            self.send_blocked_count += 1;
         }
     }
 
-    /// The door forgets the session; later replies are dropped.
+    /// Removes the session from its door. Later replies are dropped.
     fn end_session(&mut self, doors: &mut Doors, conn: ConnId) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
-        self.pending.give_back(std::mem::take(&mut connection.inbox));
+        self.pending.recycle_buffer(std::mem::take(&mut connection.input));
         if let Some(mut session) = connection.session.take() {
-            doors.on_ended(&mut session, conn);
+            doors.on_closed(&mut session, conn);
         }
     }
 
     fn remove(&mut self, doors: &mut Doors, conn: ConnId) {
         self.end_session(doors, conn);
         if let Some(connection) = find(&mut self.slots, conn) {
-            self.open -= 1;
-            self.sends_under_way -= usize::from(connection.sending > 0);
-            self.behind -= usize::from(connection.is_behind);
-            self.unsent -= connection.unsent();
+            self.open_count -= 1;
+            self.sends_in_flight -= usize::from(connection.sending_bytes > 0);
+            self.send_blocked_count -= usize::from(connection.is_blocked_on_send);
+            self.unsent_bytes -= connection.unsent_bytes();
             self.memory.usage = self.memory.usage - connection.usage;
-            self.memory.has_closed = true;
-            self.pending.give_back(connection.link.forget_output());
+            self.memory.has_closed_connection = true;
+            self.pending.recycle_buffer(connection.link.discard_output());
             self.slots[conn.slot as usize] = None;
         }
     }
@@ -439,84 +453,87 @@ impl Connections {
     pub(super) fn on_serving(&mut self, serving: bool) {
         if serving != self.serving {
             self.serving = serving;
-            self.telling = Some(0);
+            self.notify_cursor = Some(0);
             self.counters.leaderless.add(u64::from(!serving));
         }
     }
 
-    /// Does the next slice of work that visits every connection. Returns true if more is left.
-    pub(super) fn walk(&mut self, doors: &mut Doors) -> bool {
-        if let Some(from) = self.telling {
-            let end = self.slots.len().min(from + WALK);
-            for slot in from..end {
+    /// Advances the incremental scans that report a change of `serving` and detect stalled sends. Returns true if more remains.
+    pub(super) fn scan_connections(&mut self, doors: &mut Doors) -> bool {
+        if let Some(start) = self.notify_cursor {
+            let end = self.slots.len().min(start + CONNECTIONS_PER_TURN);
+            for slot in start..end {
                 if let Some(conn) = self.conn_at(slot) {
-                    self.with(conn, |session, cx| doors.on_serving(session, cx));
+                    self.with_session(conn, |session, cx| doors.on_serving_changed(session, cx));
                 }
             }
-            self.telling = (end < self.slots.len()).then_some(end);
+            self.notify_cursor = (end < self.slots.len()).then_some(end);
         }
-        if self.now >= self.sweep_at && self.sweeping.is_none() {
-            self.sweeping = Some(0);
+        if self.now >= self.sweep_at && self.sweep_cursor.is_none() {
+            self.sweep_cursor = Some(0);
         }
-        if let Some(from) = self.sweeping {
-            let end = self.slots.len().min(from + WALK);
-            for slot in from..end {
+        if let Some(start) = self.sweep_cursor {
+            let end = self.slots.len().min(start + CONNECTIONS_PER_TURN);
+            for slot in start..end {
                 self.check_stall(slot);
             }
-            self.sweeping = (end < self.slots.len()).then_some(end);
-            if self.sweeping.is_none() {
-                let idle = self.sends_under_way == 0;
-                self.sweep_at = if idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall.0 / 2)) };
+            self.sweep_cursor = (end < self.slots.len()).then_some(end);
+            if self.sweep_cursor.is_none() {
+                let idle = self.sends_in_flight == 0;
+                self.sweep_at =
+                    if idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
             }
         }
-        self.telling.is_some() || self.sweeping.is_some()
+        self.notify_cursor.is_some() || self.sweep_cursor.is_some()
     }
 
     fn check_stall(&mut self, slot: usize) {
         let Some(connection) = &mut self.slots[slot] else { return };
-        if connection.sending > 0 && self.now.since(connection.moved_at) >= self.limits.stall {
+        if connection.sending_bytes > 0
+            && self.now.since(connection.send_started_at) >= self.limits.stall_timeout
+        {
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
             self.counters.cut_stalled.add(1);
-            self.unsent -= connection.link.unsent();
-            drop(connection.link.forget_output());
-            connection.link.closing.get_or_insert("client does not read");
+            self.unsent_bytes -= connection.link.unsent_bytes();
+            drop(connection.link.discard_output());
+            connection.link.close_reason.get_or_insert("client does not read");
             if !connection.is_dirty {
                 connection.is_dirty = true;
                 self.dirty.push(conn);
             }
-            self.log_cut(conn, "it has read nothing for ten minutes");
+            self.log_disconnect(conn, "it has read nothing for ten minutes");
         }
     }
 
-    pub(super) fn on_alarms(&mut self, doors: &mut Doors) {
-        // Alarms have their own budget, so that a busy lane does not starve them.
-        let end = self.work + work::TURN;
-        for _ in 0..WALK {
-            let Some(&Reverse((at, conn))) = self.alarms.peek() else { break };
-            if at > self.now || self.work >= end {
+    pub(super) fn fire_timers(&mut self, doors: &mut Doors) {
+        // Timers have their own budget, so that a busy edge does not starve them.
+        let work_limit = self.work + work::TURN_BUDGET;
+        for _ in 0..CONNECTIONS_PER_TURN {
+            let Some(&Reverse((deadline, conn))) = self.timers.peek() else { break };
+            if deadline > self.now || self.work >= work_limit {
                 break;
             }
-            self.alarms.pop();
+            self.timers.pop();
             let Some(connection) = find(&mut self.slots, conn) else { continue };
-            if connection.alarm_queued != at {
-                continue; // An earlier alarm was queued for it since.
+            if connection.queued_timer_at != deadline {
+                continue; // This entry was superseded by an earlier timer.
             }
-            connection.alarm_queued = Nanos::MAX;
+            connection.queued_timer_at = Nanos::MAX;
             let is_due = connection.link.alarm <= self.now;
             if is_due {
                 connection.link.alarm = Nanos::MAX;
             }
             if std::mem::take(&mut connection.is_woken) || is_due {
-                self.with(conn, |session, cx| doors.on_alarm(session, cx));
+                self.with_session(conn, |session, cx| doors.on_alarm(session, cx));
             } else {
-                self.with(conn, |_, _| {}); // The alarm was moved meanwhile: queue it again.
+                self.with_session(conn, |_, _| {}); // The timer was rescheduled, so requeue it.
             }
         }
     }
 
     pub(super) fn deadline(&self) -> Nanos {
-        let alarm = self.alarms.peek().map_or(Nanos::MAX, |Reverse((at, _))| *at);
-        alarm.min(self.sweep_at).min(self.memory.deadline(self.now))
+        let next_timer = self.timers.peek().map_or(Nanos::MAX, |Reverse((deadline, _))| *deadline);
+        next_timer.min(self.sweep_at).min(self.memory.deadline(self.now))
     }
 
     fn conn_at(&self, slot: usize) -> Option<ConnId> {
@@ -531,12 +548,12 @@ fn find(slots: &mut [Option<Connection>], conn: ConnId) -> Option<&mut Connectio
 
 #[cfg(test)]
 impl Connections {
-    /// Buffers with memory, over all connections.
-    pub(super) fn buffers(&self) -> usize {
-        let owned = |connection: &Connection| {
-            usize::from(connection.inbox.capacity() > 0) + usize::from(connection.link.owns_buffer())
+    /// The number of allocated buffers across all connections.
+    pub(super) fn allocated_buffer_count(&self) -> usize {
+        let count_buffers = |connection: &Connection| {
+            usize::from(connection.input.capacity() > 0) + usize::from(connection.link.owns_buffer())
         };
-        self.slots.iter().flatten().map(owned).sum()
+        self.slots.iter().flatten().map(count_buffers).sum()
     }
 
     pub(super) fn connection_bytes() -> usize {

@@ -1,23 +1,23 @@
-//! The counters of one edge lane, for the metrics page.
+//! The counters of one edge, for the metrics page.
 
 use quorate_observe::counters;
 
 counters!(
-    /// One edge lane's activity since startup, and its current load.
+    /// One edge's activity since startup, and its current load.
     Counters {
         /// Connections accepted.
         accepted: Total,
-        /// Connections refused: too many, or no such door.
+        /// Connections rejected because the limit was reached or the door does not exist.
         refused: Total,
-        /// Connections ended by the other side or the network.
+        /// Connections closed by the client or by a network error.
         ended: Total,
         /// Connections closed by the server, after their last output.
         hung_up: Total,
-        /// Connections cut because clients together held too much memory.
+        /// Connections closed because clients exceeded their combined memory limit.
         cut_crowded: Total,
-        /// Connections cut because nothing of a send went out for too long.
+        /// Connections closed because a send stalled for too long.
         cut_stalled: Total,
-        /// Times that this node lost its contact to a leader with a quorum; ZooKeeper's clients are disconnected then.
+        /// Times this node lost contact with a leader that has a quorum. Each loss disconnects ZooKeeper clients.
         leaderless: Total,
         /// Times that a connection waited for a permit.
         parked: Total,
@@ -25,13 +25,13 @@ counters!(
         writes: Total,
         /// Writes whose outcome this node cannot know.
         writes_unknown: Total,
-        /// Reads that were answered.
+        /// Reads that were completed.
         reads: Total,
         /// Linearizable reads that no quorum confirmed in time.
         reads_failed: Total,
-        /// Requests that were not answered in time, for any reason.
+        /// Requests that timed out, for any reason.
         timed_out: Total,
-        /// Touches dropped because there were too many in one turn.
+        /// Keep-alives dropped because there were too many in one turn.
         touches_dropped: Total,
         /// Bytes from clients.
         bytes_in: Total,

@@ -6,36 +6,42 @@ use std::sync::Arc;
 use quorate_base::{Epoch, Index, Membership, Nanos, NodeId, Role, Step};
 use quorate_replica::{ConfigVersion, Replica};
 
-use crate::parcel::{Member, Standing};
+use crate::message::{ClusterView, Member};
 
-/// The shortest interval between two commit points that are sent to the store.
-const COMMIT_EVERY: Nanos = Nanos(100_000_000);
+/// The minimum interval between commit index updates to the store stage.
+const COMMIT_PERSIST_INTERVAL: Nanos = Nanos(100_000_000);
 
 /// Ensures that each change is announced once. The `update_*` methods record a value and return whether to announce it.
 #[derive(Debug, Default)]
-pub struct Announced {
-    /// For the doors, with the inputs that it was made from: leader, epoch, feature level and configurations.
-    standing: Arc<Standing>,
-    inputs: Option<(Option<NodeId>, Epoch, u16, Option<ConfigVersion>)>,
-    /// For the edges.
+pub struct AnnouncedState {
+    /// The view last sent to the doors.
+    cluster_view: Arc<ClusterView>,
+    /// The leader, epoch, feature level and configuration version that `cluster_view` was built from.
+    view_inputs: Option<(Option<NodeId>, Epoch, u16, Option<ConfigVersion>)>,
+    /// The serving flag last sent to the edges.
     serving: bool,
-    /// For the peer stage: the configurations, and whether the newest names this node's disk.
+    /// The configuration version last sent to the peer stage.
     config: Option<ConfigVersion>,
+    /// Whether the newest configuration includes this node's incarnation.
     is_member: bool,
-    /// For the store: the commit point, and when it was sent.
+    /// The commit index last sent to the store stage, and when it was sent.
     commit: (Index, Nanos),
-    /// Apply knows the index from which it may answer local reads.
-    local_reads: bool,
+    /// Whether apply knows the minimum index for local reads.
+    local_reads_enabled: bool,
 }
 
-impl Announced {
-    /// `commit` is the commit point that was recovered from the disk.
-    pub fn new(commit: Index) -> Announced {
-        Announced { commit: (commit, Nanos(0)), local_reads: commit.0 > 0, ..Announced::default() }
+impl AnnouncedState {
+    /// `commit` is the commit index recovered from disk.
+    pub fn new(commit: Index) -> AnnouncedState {
+        AnnouncedState {
+            commit: (commit, Nanos(0)),
+            local_reads_enabled: commit.0 > 0,
+            ..AnnouncedState::default()
+        }
     }
 
-    pub fn standing(&self) -> &Standing {
-        &self.standing
+    pub fn cluster_view(&self) -> &ClusterView {
+        &self.cluster_view
     }
 
     pub fn is_serving(&self) -> bool {
@@ -46,9 +52,9 @@ impl Announced {
         self.is_member
     }
 
-    /// Returns true at most once: if apply does not know yet when it may answer local reads.
-    pub fn open_local_reads(&mut self) -> bool {
-        !replace(&mut self.local_reads, true)
+    /// Returns true, at most once, if apply still needs the minimum index for local reads.
+    pub fn enable_local_reads(&mut self) -> bool {
+        !replace(&mut self.local_reads_enabled, true)
     }
 
     pub fn update_serving(&mut self, serving: bool) -> bool {
@@ -65,43 +71,43 @@ impl Announced {
     }
 
     pub fn update_commit(&mut self, now: Nanos, commit: Index) -> bool {
-        let is_due = commit > self.commit.0 && now.since(self.commit.1) >= COMMIT_EVERY;
+        let is_due = commit > self.commit.0 && now.since(self.commit.1) >= COMMIT_PERSIST_INTERVAL;
         if is_due {
             self.commit = (commit, now);
         }
         is_due
     }
 
-    /// Refreshes the shared gauges. Returns a new standing if any other value has changed.
-    pub fn update_standing(&mut self, replica: &Replica, level: u16) -> Option<Arc<Standing>> {
-        let pulse = &self.standing.pulse;
-        pulse.heard.set(replica.last_contact().0);
-        pulse.followers.set(replica.peers_up() as u64);
+    /// Refreshes the shared gauges. Returns a new cluster view if any other value has changed.
+    pub fn update_cluster_view(&mut self, replica: &Replica, level: u16) -> Option<Arc<ClusterView>> {
+        let gauges = &self.cluster_view.live;
+        gauges.leader_contact_at.set(replica.last_contact().0);
+        gauges.followers.set(replica.peers_up() as u64);
         let (leader, epoch) = (replica.leader(), replica.promised());
-        let inputs = Some((leader, epoch, level, self.config));
-        if self.inputs == inputs {
+        let view_inputs = Some((leader, epoch, level, self.config));
+        if self.view_inputs == view_inputs {
             return None;
         }
-        self.inputs = inputs;
-        self.standing = Arc::new(Standing {
+        self.view_inputs = view_inputs;
+        self.cluster_view = Arc::new(ClusterView {
             cluster: replica.cluster(),
-            me: replica.me(),
+            node_id: replica.node_id(),
             leader,
             epoch,
             level,
-            members: members(replica.config()),
-            pulse: pulse.clone(),
+            members: member_infos(replica.config()),
+            live: gauges.clone(),
         });
-        Some(self.standing.clone())
+        Some(self.cluster_view.clone())
     }
 }
 
 /// The members as clients see them. A learner that will vote as soon as it has caught up is shown as a voter.
-pub fn members(config: &Membership) -> Vec<Member> {
-    let planned = &config.plan.steps;
+pub fn member_infos(config: &Membership) -> Vec<Member> {
+    let planned_steps = &config.plan.steps;
     let member = |member: &quorate_base::Member| Member {
         node: member.id,
-        votes: member.role == Role::Voter || planned.contains(&Step::Voter { id: member.id }),
+        is_voter: member.role == Role::Voter || planned_steps.contains(&Step::Promote { id: member.id }),
         address: member.address.clone(),
     };
     config.members().iter().map(member).collect()

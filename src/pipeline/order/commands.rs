@@ -1,108 +1,110 @@
-//! Puts commands into the log, and asks for tickets for reads.
+//! Proposes commands to the log, and requests read indexes for linearizable reads.
 
 use quorate_base::Nanos;
-use quorate_journal::{Builder, flag};
+use quorate_journal::{BatchBuilder, flag};
 use quorate_replica::Msg;
 
-use crate::order::{Order, Piece};
-use crate::parcel::EdgeOut;
+use crate::message::EdgeOut;
+use crate::order::{Order, Proposal};
 
-/// Bytes of commands that go into a full log with a snapshot's batch, about once a second. The reserve of the log is enough for
-/// many minutes of that.
-const FULL_BYTES: usize = 32 << 10;
+/// The bytes of commands that a snapshot batch may carry into a full log, about once per second. The log's reserve lasts many
+/// minutes at this rate.
+const FULL_LOG_BATCH_BYTES: usize = 32 << 10;
 
 impl Order {
-    /// Puts the piece into the log if this node leads; sends it to the leader if another node does.
-    pub(super) fn submit(&mut self, piece: Piece) {
-        let me = self.replica.me();
+    /// Queues the proposal if this node is the leader, and otherwise forwards it to the leader.
+    pub(super) fn submit(&mut self, proposal: Proposal) {
+        let node_id = self.replica.node_id();
         match self.replica.leader() {
-            Some(leader) if leader == me => self.queue.admit(piece),
+            Some(leader) if leader == node_id => self.queue.admit(proposal),
             // Forward only as a member: the leader ignores non-members, and assumes that no earlier sequence was dropped.
             Some(leader) if self.announced.is_member() => {
                 let epoch = self.replica.promised();
-                let Piece { origin, first, count, commands, .. } = piece;
-                self.outbox.push((leader, Msg::Forward { epoch, origin, first, count, commands }));
+                let Proposal { origin, first_sequence, count, commands, .. } = proposal;
+                self.outbox.push((leader, Msg::Forward { epoch, origin, first_sequence, count, commands }));
             }
             _ => {} // Sent later, when there is a leader and this node is a member.
         }
     }
 
-    /// Sends again, in order, all own commands that are not applied yet.
+    /// Resubmits, in order, all local proposals that are not yet applied.
     pub(super) fn resubmit(&mut self) {
-        for piece in self.unapplied.to_vec() {
-            self.submit(piece);
+        for proposal in self.unapplied.to_vec() {
+            self.submit(proposal);
         }
     }
 
     pub(super) fn propose(&mut self, now: Nanos, wall_ms: u64) {
         // A nearly full log accepts only a snapshot's batch, because the snapshot frees space.
         while !self.queue.is_empty()
-            && !self.space.is_log_full()
-            && !self.is_saving_to_stop()
-            && self.replica.may_propose()
-            && self.replica.uncommitted() < self.limits.in_flight
-            && !self.replica.outruns_disk()
-            && self.gathers_until(now).is_none()
+            && !self.disk_space.is_log_full()
+            && !self.is_writing_final_checkpoint()
+            && self.replica.can_propose()
+            && self.replica.uncommitted_count() < self.limits.in_flight_max
+            && !self.replica.is_disk_backlogged()
+            && self.linger_deadline(now).is_none()
         {
-            let waited = self.queue.waited(now);
+            let queue_time = self.queue.oldest_wait(now);
             let body = self.next_body(self.limits.batch_bytes);
             let index = self.replica.propose(now, wall_ms, body, 0).expect("`may_propose` was checked");
-            self.carry_out(now);
-            self.timings.on_proposed(now, index, waited);
+            self.execute_effects(now);
+            self.timings.on_proposed(now, index, queue_time);
         }
-        // Another snapshot of the same state would not make room.
-        let needs_space = self.space.is_log_full() && self.snapshots.file(self.replica.last()).is_none();
-        let is_needed = !self.has_checkpoints() && self.snapshots.is_due(&self.limits)
+        // Another snapshot of the same state would not free any space.
+        let needs_space =
+            self.disk_space.is_log_full() && self.snapshots.file(self.replica.last_index()).is_none();
+        let needs_snapshot = !self.uses_checkpoints() && self.snapshots.is_due(&self.limits)
             || needs_space
-            || self.space.is_exhausted()
-            || self.replica.is_snapshot_wanted();
-        if is_needed
-            && self.snapshots.may_request(now)
-            // A full log has little room left: its batches are decided first, since one of them may already ask for a snapshot.
-            && (!self.space.is_log_full() || self.replica.uncommitted() == 0)
-            && self.replica.may_propose()
+            || self.disk_space.is_exhausted()
+            || self.replica.is_snapshot_requested();
+        if needs_snapshot
+            && self.snapshots.can_request(now)
+            // When the log is full, wait for in-flight batches to commit, because one of them may already request a snapshot.
+            && (!self.disk_space.is_log_full() || self.replica.uncommitted_count() == 0)
+            && self.replica.can_propose()
         {
             self.snapshots.begin_request();
-            if self.space.is_exhausted() {
-                // A majority had no room for the last snapshot, or for more log: this snapshot finds out whether there is room
+            if self.disk_space.is_exhausted() {
+                // A majority had no space for the last snapshot or for more log. This snapshot probes whether space is available
                 // now.
-                self.snapshots.pause_until(now.plus(self.space.snapshot_pause()));
+                self.snapshots.pause_until(now.plus(self.disk_space.snapshot_backoff()));
             }
-            // If no disk has room for the snapshot either, no other batch enters the log. So this one also takes deletions, which
-            // make the next snapshot smaller, and refusals.
-            let takes_some = self.space.is_log_full() && self.refuses() && !self.queue.is_empty();
-            let body = if takes_some {
-                self.queue.replace_by_stubs(self.level.current());
-                self.next_body(FULL_BYTES)
+            // If no disk has space for the snapshot either, no other batch can enter the log. This batch therefore also carries
+            // rejections, and deletions that shrink the next snapshot.
+            let includes_commands =
+                self.disk_space.is_log_full() && self.rejects_writes() && !self.queue.is_empty();
+            let body = if includes_commands {
+                self.queue.replace_with_rejections(self.level.current());
+                self.next_body(FULL_LOG_BATCH_BYTES)
             } else {
-                Builder::default()
+                BatchBuilder::default()
             };
             self.replica.propose(now, wall_ms, body, flag::SNAPSHOT).expect("`may_propose` was checked");
-            self.carry_out(now);
+            self.execute_effects(now);
         }
     }
 
-    fn next_body(&mut self, most: usize) -> Builder {
-        self.queue.take_body(most, self.refuses().then_some(self.level.current()))
+    fn next_body(&mut self, max_bytes: usize) -> BatchBuilder {
+        self.queue.take_body(max_bytes, self.rejects_writes().then_some(self.level.current()))
     }
 
-    /// Until when the queued commands wait for more, if they do.
-    pub(super) fn gathers_until(&self, now: Nanos) -> Option<Nanos> {
-        self.queue.gathers_until(now, || self.replica.uncommitted_bytes())
+    /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait.
+    pub(super) fn linger_deadline(&self, now: Nanos) -> Option<Nanos> {
+        self.queue.linger_deadline(now, || self.replica.uncommitted_bytes())
     }
 
-    pub(super) fn request_tickets(&mut self, now: Nanos) {
+    pub(super) fn request_read_index(&mut self, now: Nanos) {
         if self.replica.leader().is_some() {
-            if self.reads.has_unasked() {
-                let (ticket, touches) = self.reads.ticket();
-                self.touch(now, touches);
-                self.replica.read(now, ticket);
+            if self.reads.has_unsent() {
+                let (request_id, keep_alives) = self.reads.start_request();
+                self.send_keep_alives(now, keep_alives);
+                self.replica.read(now, request_id);
             }
             return;
         }
-        for reads in self.reads.give_up(now, self.limits.read_patience) {
+        for reads in self.reads.take_expired(now, self.limits.read_timeout) {
             let tags = reads.items.iter().map(|item| item.tag).collect();
-            self.lanes.edges[reads.lane as usize].tx.post(EdgeOut::ReadsFailed(tags));
+            self.channels.edges[reads.edge_id as usize].tx.send_or_queue(EdgeOut::ReadsFailed(tags));
         }
     }
 }

@@ -1,42 +1,45 @@
-//! Digests of the state at the same index, from all replicas: they must be equal.
+//! Detects divergence by comparing the replicas' state digests at the same index.
 
 use std::collections::BTreeMap;
 
 use quorate_base::{Index, NodeId};
 
-/// For how many indexes digests are remembered.
-const KEPT: usize = 64;
+/// The number of most recent indexes whose digests are kept.
+const RETAINED_INDEXES: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Digests(BTreeMap<Index, Vec<(NodeId, u128)>>);
 
 /// The result of comparing a new digest with the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    Fine,
+pub enum DigestVerdict {
+    Consistent,
     /// The replicas' states differ, and it is unknown which one is right.
-    Differ,
+    Mismatch,
     /// This replica's state differs from that of this many others, which agree.
-    Alone(usize),
+    Outlier(usize),
 }
 
 impl Digests {
-    pub fn compare(&mut self, me: NodeId, from: NodeId, index: Index, digest: u128) -> Verdict {
-        let seen = self.0.entry(index).or_default();
-        if !seen.iter().any(|&(id, _)| id == from) {
-            seen.push((from, digest));
+    pub fn compare(&mut self, node_id: NodeId, from: NodeId, index: Index, digest: u128) -> DigestVerdict {
+        let reports = self.0.entry(index).or_default();
+        if !reports.iter().any(|&(id, _)| id == from) {
+            reports.push((from, digest));
         }
-        let mine = seen.iter().find(|&&(id, _)| id == me).map(|&(_, digest)| digest);
-        let others = seen.iter().map(|&(_, digest)| digest);
-        let against: Vec<u128> = others.filter(|digest| mine.is_some_and(|mine| mine != *digest)).collect();
-        let is_alone = seen.len() - against.len() == 1 && against.windows(2).all(|pair| pair[0] == pair[1]);
-        while self.0.len() > KEPT {
+        let local_digest = reports.iter().find(|&&(id, _)| id == node_id).map(|&(_, digest)| digest);
+        let digests = reports.iter().map(|&(_, digest)| digest);
+        let differing: Vec<u128> = digests
+            .filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest))
+            .collect();
+        let is_outlier =
+            reports.len() - differing.len() == 1 && differing.windows(2).all(|pair| pair[0] == pair[1]);
+        while self.0.len() > RETAINED_INDEXES {
             self.0.pop_first();
         }
-        match against.len() {
-            0 => Verdict::Fine,
-            2.. if is_alone => Verdict::Alone(against.len()),
-            _ => Verdict::Differ,
+        match differing.len() {
+            0 => DigestVerdict::Consistent,
+            2.. if is_outlier => DigestVerdict::Outlier(differing.len()),
+            _ => DigestVerdict::Mismatch,
         }
     }
 }
@@ -49,9 +52,9 @@ mod tests {
     fn a_replica_that_differs_from_two_others_is_wrong() {
         let mut digests = Digests::default();
         let mut compare = |from, digest| digests.compare(NodeId(1), NodeId(from), Index(9), digest);
-        assert_eq!(compare(2, 7), Verdict::Fine, "this node has not come so far");
-        assert_eq!(compare(1, 8), Verdict::Differ);
-        assert_eq!(compare(3, 7), Verdict::Alone(2));
-        assert_eq!(compare(4, 8), Verdict::Differ, "two against two");
+        assert_eq!(compare(2, 7), DigestVerdict::Consistent, "this node has not come so far");
+        assert_eq!(compare(1, 8), DigestVerdict::Mismatch);
+        assert_eq!(compare(3, 7), DigestVerdict::Outlier(2));
+        assert_eq!(compare(4, 8), DigestVerdict::Mismatch, "two against two");
     }
 }

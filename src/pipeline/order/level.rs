@@ -10,13 +10,13 @@ use super::Order;
 
 /// The feature level. A leader proposes each level at most once in its epoch, and only after the previous one is applied.
 #[derive(Debug)]
-pub struct Level {
+pub struct FeatureLevel {
     current: u16,
     proposed: u16,
 }
 
-impl Level {
-    pub const FIRST: Level = Level { current: 1, proposed: 1 };
+impl FeatureLevel {
+    pub const INITIAL: FeatureLevel = FeatureLevel { current: 1, proposed: 1 };
 
     pub fn current(&self) -> u16 {
         self.current
@@ -26,7 +26,7 @@ impl Level {
         self.current = level;
     }
 
-    /// The proposal of an earlier epoch may have been lost.
+    /// Allows the next level to be proposed again, because an earlier epoch's proposal may have been lost.
     pub fn begin_epoch(&mut self) {
         self.proposed = self.current;
     }
@@ -40,7 +40,7 @@ impl Level {
         self.proposed = next;
         let envelope = Envelope {
             realm: RealmId::Core as u8,
-            kind: core::RAISE,
+            kind: core::RAISE_LEVEL,
             feature: next, // A build that does not support this level stops here, with a message.
             ..Envelope::default()
         };
@@ -51,14 +51,14 @@ impl Level {
 }
 
 impl Order {
-    /// Whether this node writes checkpoints. It then decides itself when one is due.
-    pub(super) fn has_checkpoints(&self) -> bool {
+    /// Whether the feature level enables checkpoints, which each node schedules independently.
+    pub(super) fn uses_checkpoints(&self) -> bool {
         self.level.current() >= CHECKPOINT_LEVEL
     }
 
     pub(super) fn raise_level(&mut self, now: Nanos) {
-        self.replica.level = self.level.current();
-        let is_allowed = |next| self.replica.leads().is_some() && self.replica.all_know(next);
+        self.replica.feature_level = self.level.current();
+        let is_allowed = |next| self.replica.leader_epoch().is_some() && self.replica.all_support_level(next);
         if let Some(command) = self.level.propose_next(is_allowed) {
             self.queue.push_internal(now, 1, command);
         }

@@ -2,36 +2,36 @@
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_journal::parcel::{Base, StoreIn};
+use quorate_journal::message::{Base, StoreIn};
 
 use super::Order;
-use crate::parcel::ApplyIn;
+use crate::message::ApplyIn;
 
 impl Order {
-    /// Loads the newest snapshot that has not failed to load; the decided batches above it are applied after that. Returns false
-    /// if there is none left.
-    pub(super) fn load_next(&mut self) -> bool {
+    /// Loads the newest snapshot that has not been tried yet. The committed batches after it are then replayed. Returns false if
+    /// no snapshot is left.
+    pub(super) fn load_next_snapshot(&mut self) -> bool {
         let Some((base, length, root)) = self.snapshots.next_to_load() else { return false };
-        self.feed.set_loading(true);
-        self.lanes.apply.0.post(ApplyIn::Load { base, length, root, is_local: true });
+        self.apply_feed.set_loading(true);
+        self.channels.apply.0.send_or_queue(ApplyIn::Load { base, length, root, is_local: true });
         true
     }
 
-    /// Falls back to another snapshot of this disk, to the log from its first batch on, or to a peer's snapshot.
-    pub(super) fn on_load_failed(&mut self, now: Nanos, base: Base, why: &str) {
+    /// Falls back to an older local snapshot, to a replay of the whole log, or to a peer's snapshot.
+    pub(super) fn on_load_failed(&mut self, now: Nanos, base: Base, error: &str) {
         self.snapshots.remove(base.index);
         if planted::is(Bug::DropBeforeLoaded) {
-            self.lanes.store.0.post(StoreIn::SnapshotRemove { index: base.index });
+            self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index: base.index });
         }
-        if self.replica.is_starting() && self.load_next() {
-            return tracing::error!("{why}; loading an older snapshot");
+        if self.replica.is_loading_state() && self.load_next_snapshot() {
+            return tracing::error!("{error}; loading an older snapshot");
         }
-        tracing::error!("{why}; the state will be rebuilt from the log or fetched from a peer");
-        if self.replica.is_starting() && self.replica.log().base().index.0 == 0 {
-            self.replica.on_loaded(now, Base::default());
+        tracing::error!("{error}; the state will be rebuilt from the log or fetched from a peer");
+        if self.replica.is_loading_state() && self.replica.log().base().index.0 == 0 {
+            self.replica.on_snapshot_loaded(now, Base::default());
         } else {
-            self.replica.on_load_failed(now, base.index, why);
+            self.replica.on_load_failed(now, base.index, error);
         }
-        self.feed.set_loading(self.replica.is_stateless());
+        self.apply_feed.set_loading(self.replica.is_stateless());
     }
 }

@@ -1,23 +1,23 @@
-//! The order stage: gathers commands into batches, runs agreement, and passes each decision to the stages that wait for it.
+//! The order stage groups commands into batches, runs consensus, and passes committed batches to the apply stage.
 //!
-//! A batch holds the commands that arrived while earlier batches were in flight; a small one waits for more, for a millisecond at
-//! most. Commands from this node's edges are kept until they are applied here, and sent again to every new leader: `apply` drops
-//! duplicates by origin and sequence.
+//! A batch holds the commands that arrived while earlier batches were in flight. A small batch lingers for up to a millisecond to
+//! collect more. Commands from local edges are kept until they are applied locally, and are resent to every new leader. `apply`
+//! drops duplicates by origin and sequence.
 
 mod announced;
-mod changes;
+mod apply_feed;
 mod commands;
-mod decisions;
 mod digests;
-mod feed;
+mod disk_space;
+mod effects;
 mod level;
 mod loading;
+mod member_changes;
 mod queue;
 mod reads;
-mod room;
+mod shutdown;
 mod snapshots;
 mod status;
-mod stopping;
 mod timings;
 mod transfers;
 
@@ -27,129 +27,130 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::ports::Turn;
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Params;
-use quorate_journal::parcel::{StoreIn, StoreOut};
+use quorate_journal::message::{StoreIn, StoreOut};
 use quorate_observe::Throttle;
-use quorate_replica::{Effect, Msg, PART, Replica};
+use quorate_replica::{Effect, Msg, PART_BYTES, Replica};
 
-use self::announced::Announced;
-use self::changes::{Request, Requester};
+use self::announced::AnnouncedState;
+use self::apply_feed::ApplyFeed;
 use self::digests::Digests;
-use self::feed::Feed;
-use self::level::Level;
-use self::queue::{Piece, Queue, Unapplied};
-use self::reads::WaitingReads;
-use self::room::Space;
-use self::snapshots::Snapshots;
-use self::stopping::Stopping;
-use self::timings::Timings;
+use self::disk_space::SpaceMonitor;
+use self::level::FeatureLevel;
+use self::member_changes::{ChangeRequest, Requester};
+use self::queue::{Proposal, ProposalQueue, UnappliedProposals};
+use self::reads::ReadIndexQueue;
+use self::shutdown::Shutdown;
+use self::snapshots::SnapshotTracker;
+use self::timings::BatchTimings;
 use self::transfers::Transfers;
-use crate::lane::{self, Rx, Tx};
-use crate::parcel::{Answer, ApplyIn, ApplyOut, Ask, EdgeIn, EdgeOut, Standing};
+use crate::channel::{self, Rx, Tx};
+use crate::message::{AdminRequest, AdminResponse, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut};
 use crate::peer::{PeerIn, PeerOut};
-use crate::snapshot_files::Found;
-use crate::volume::Volume;
+use crate::snapshot_files::SnapshotInfo;
+use crate::volume::VolumeStats;
 
 /// Limits of the order stage. Some depend on the size of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct OrderLimits {
-    /// A batch is closed at this size; one larger parcel alone may exceed it.
+    /// A batch is closed at this size. A single larger proposal may exceed it.
     pub batch_bytes: usize,
-    /// The maximum number of batches that are not decided yet. A lower limit makes batches larger, a higher one keeps them coming
-    /// while the disk is slow with one.
-    pub in_flight: u64,
-    /// Log bytes between two snapshots, or six times the size of the last snapshot, if that is more: so snapshots add a fifth at
-    /// most to what is written for the log.
+    /// The maximum number of uncommitted batches. A lower limit yields larger batches. A higher limit keeps the pipeline full
+    /// during a slow disk write.
+    pub in_flight_max: u64,
+    /// The minimum log bytes between two snapshots. The interval grows to six times the size of the last snapshot, so that
+    /// snapshots add at most a fifth to the log's write volume.
     pub snapshot_bytes: u64,
     /// The upper limit on the log between two snapshots, so that the log does not fill up.
-    pub snapshot_most: u64,
+    pub snapshot_bytes_max: u64,
     /// Batches that stay in the log below a snapshot, for members that lag.
-    pub keep: u64,
-    /// Log that is kept below newer snapshots as long as a member lacks it: missing batches are fetched faster than a whole
-    /// snapshot, and a member that is still fetching a snapshot cannot help a new leader to commit.
-    pub keep_bytes: u64,
-    /// The same for a member that is fetching a snapshot: that snapshot, and the log above it.
-    pub hold_bytes: u64,
+    pub retained_batches: u64,
+    /// The log bytes retained below newer snapshots for a lagging member. Fetching batches is faster than fetching a snapshot,
+    /// and a member that is still fetching a snapshot cannot help a new leader to commit.
+    pub retained_bytes: u64,
+    /// Like `retained_bytes`, for a member that is fetching a snapshot. Both that snapshot and the log after it are retained.
+    pub transfer_retained_bytes: u64,
     /// Batches handed to apply at once.
-    pub feed: usize,
+    pub apply_batches_max: usize,
     /// Bytes of the log read ahead of apply.
-    pub feed_bytes: usize,
-    /// A node with a larger state makes a checkpoint before it stops, so that its next start replays little.
-    pub save_at_stop: u64,
+    pub read_ahead_bytes: usize,
+    /// A node whose state exceeds this size writes a checkpoint at shutdown, so that the next startup replays little.
+    pub shutdown_checkpoint_bytes: u64,
     /// Linearizable reads give up after this long without a leader.
-    pub read_patience: Nanos,
+    pub read_timeout: Nanos,
 }
 
 impl Default for OrderLimits {
     fn default() -> OrderLimits {
-        OrderLimits::of(&Params::default())
+        OrderLimits::from_params(&Params::default())
     }
 }
 
 impl OrderLimits {
-    /// For a log of these sizes.
-    pub fn of(log: &Params) -> OrderLimits {
-        let room = log.usable_bytes();
-        // Room for what arrives while a snapshot is written. With less than half of a small log, the log would be full at times.
-        let beside_snapshot = (room / 2).min(512 << 20).max(room / 8 * 3);
+    /// Derives the limits from the size of the log.
+    pub fn from_params(params: &Params) -> OrderLimits {
+        let capacity = params.usable_bytes();
+        // Leave space for the batches that arrive while a snapshot is written. A small log needs half its capacity, or it would
+        // sometimes fill up.
+        let headroom = (capacity / 2).min(512 << 20).max(capacity / 8 * 3);
         OrderLimits {
             batch_bytes: 512 << 10,
-            in_flight: 8,
+            in_flight_max: 8,
             snapshot_bytes: 512 << 20,
-            snapshot_most: room - beside_snapshot,
-            keep: 1024,
-            keep_bytes: room / 4,
-            hold_bytes: room / 2,
-            feed: 64,
-            feed_bytes: 16 << 20,
-            save_at_stop: 64 << 20,
-            read_patience: Nanos::from_millis(5_000),
+            snapshot_bytes_max: capacity - headroom,
+            retained_batches: 1024,
+            retained_bytes: capacity / 4,
+            transfer_retained_bytes: capacity / 2,
+            apply_batches_max: 64,
+            read_ahead_bytes: 16 << 20,
+            shutdown_checkpoint_bytes: 64 << 20,
+            read_timeout: Nanos::from_millis(5_000),
         }
     }
 }
 
-/// Lanes of one edge.
+/// The channels from and to one edge.
 #[derive(Debug)]
-pub struct EdgeLanes {
+pub struct EdgeChannelPair {
     pub rx: Rx<EdgeIn>,
     pub tx: Tx<EdgeOut>,
 }
 
 #[derive(Debug)]
-pub struct OrderLanes {
-    pub edges: Vec<EdgeLanes>,
+pub struct OrderChannels {
+    pub edges: Vec<EdgeChannelPair>,
     pub store: (Tx<StoreIn>, Rx<StoreOut>),
     pub apply: (Tx<ApplyIn>, Rx<ApplyOut>),
     pub peer: (Tx<PeerIn>, Rx<PeerOut>),
-    pub answers: Tx<(u64, Answer)>,
-    pub asks: Rx<(u64, Ask)>,
+    pub admin_responses: Tx<(u64, AdminResponse)>,
+    pub admin_requests: Rx<(u64, AdminRequest)>,
 }
 
-/// The ticket of fetches for this node's own apply. For a peer, the ticket is the peer's id.
-const FOR_APPLY: u64 = 0;
+/// The request id of store reads for the local apply stage. Reads for a peer use the peer's node id.
+const APPLY_REQUEST_ID: u64 = 0;
 
 /// The order stage. It owns the node's [`Replica`] and connects it to the other stages.
 #[derive(Debug)]
 pub struct Order {
     replica: Replica,
     limits: OrderLimits,
-    lanes: OrderLanes,
+    channels: OrderChannels,
 
     // Pending requests.
-    queue: Queue,
-    unapplied: Unapplied,
-    reads: WaitingReads,
-    /// Operators' requests for a plan, which are answered when its last step is committed.
-    planned: Vec<(u64, Index)>,
+    queue: ProposalQueue,
+    unapplied: UnappliedProposals,
+    reads: ReadIndexQueue,
+    /// Admin requests that wait for the last step of a membership plan to commit, as (request id, log index of the plan).
+    plan_waiters: Vec<(u64, Index)>,
     /// Clients' requests to change the members or the leader.
-    changes: Vec<Request>,
+    change_requests: Vec<ChangeRequest>,
 
     // The state machine and the disk.
-    feed: Feed,
-    level: Level,
+    apply_feed: ApplyFeed,
+    level: FeatureLevel,
     digests: Digests,
-    snapshots: Snapshots,
+    snapshots: SnapshotTracker,
     transfers: Transfers,
-    space: Space,
+    disk_space: SpaceMonitor,
 
     // Output.
     /// A buffer for the replica's effects.
@@ -157,56 +158,56 @@ pub struct Order {
     outbox: Vec<(NodeId, Msg)>,
     /// The number of `PeerOut::Up` events so far.
     links_seen: u64,
-    /// This turn's messages to the peers only announce the commit point, so they are sent last.
+    /// This turn's messages to the peers only announce the commit index, so they are sent last.
     only_commit_notices: bool,
-    announced: Announced,
-    timings: Timings,
-    throttle: Throttle<NodeId>,
+    announced: AnnouncedState,
+    timings: BatchTimings,
+    log_throttle: Throttle<NodeId>,
 
     /// The time of the next periodic check of timeouts and disk space.
-    check_at: Nanos,
-    halted: Option<String>,
-    stopping: Option<Stopping>,
+    next_check_at: Nanos,
+    halt_reason: Option<String>,
+    shutdown: Option<Shutdown>,
 }
 
 impl Order {
-    /// `snapshot_files`: snapshots that the state can be loaded from, the newest last.
+    /// `snapshot_files` lists the snapshots that the state can be loaded from, oldest first.
     pub fn new(
         replica: Replica,
         limits: OrderLimits,
-        lanes: OrderLanes,
-        snapshot_files: Vec<Found>,
+        channels: OrderChannels,
+        snapshot_files: Vec<SnapshotInfo>,
     ) -> Order {
         let base = replica.log().base();
-        let newest = snapshot_files.last().map(|(base, ..)| base.index);
+        let newest_snapshot = snapshot_files.last().map(|(base, ..)| base.index);
         let mut order = Order {
             limits,
-            lanes,
-            queue: Queue::default(),
-            unapplied: Unapplied::default(),
-            reads: WaitingReads::new(replica.boot()),
-            planned: Vec::new(),
-            changes: Vec::new(),
-            feed: Feed::new(base.index),
-            level: Level::FIRST,
+            channels,
+            queue: ProposalQueue::default(),
+            unapplied: UnappliedProposals::default(),
+            reads: ReadIndexQueue::new(replica.boot()),
+            plan_waiters: Vec::new(),
+            change_requests: Vec::new(),
+            apply_feed: ApplyFeed::new(base.index),
+            level: FeatureLevel::INITIAL,
             digests: Digests::default(),
-            snapshots: Snapshots::new(snapshot_files, replica.log().bytes_above(base.index)),
+            snapshots: SnapshotTracker::new(snapshot_files, replica.log().bytes_above(base.index)),
             transfers: Transfers::default(),
-            space: Space::new(),
+            disk_space: SpaceMonitor::new(),
             effects: Vec::new(),
             outbox: Vec::new(),
             links_seen: 0,
             only_commit_notices: false,
-            announced: Announced::new(replica.commit()),
-            timings: Timings::new(replica.log().last()),
-            throttle: Throttle::default(),
-            check_at: Nanos(0),
-            halted: None,
-            stopping: None,
+            announced: AnnouncedState::new(replica.commit()),
+            timings: BatchTimings::new(replica.log().last_index()),
+            log_throttle: Throttle::default(),
+            next_check_at: Nanos(0),
+            halt_reason: None,
+            shutdown: None,
             replica,
         };
-        if let Some(newest) = newest.filter(|_| order.load_next()) {
-            order.replica.begin_loading(newest);
+        if let Some(newest_snapshot) = newest_snapshot.filter(|_| order.load_next_snapshot()) {
+            order.replica.begin_loading(newest_snapshot);
         }
         order
     }
@@ -215,108 +216,110 @@ impl Order {
         &self.replica
     }
 
-    pub fn standing(&self) -> &Standing {
-        self.announced.standing()
+    pub fn cluster_view(&self) -> &ClusterView {
+        self.announced.cluster_view()
     }
 
-    /// The feature level in force, as far as this node has applied the log.
+    /// The feature level as of this node's applied index.
     pub fn level(&self) -> u16 {
         self.level.current()
     }
 
-    pub fn halted(&self) -> Option<&str> {
-        self.halted.as_deref()
+    pub fn halt_reason(&self) -> Option<&str> {
+        self.halt_reason.as_deref()
     }
 
-    /// Where the drive reports the disk space.
-    pub fn volume(&self) -> Arc<Volume> {
-        self.space.volume()
+    /// The shared statistics through which the runtime reports disk space.
+    pub fn volume(&self) -> Arc<VolumeStats> {
+        self.disk_space.volume()
     }
 
     pub fn applied(&self) -> Index {
-        self.feed.applied()
+        self.apply_feed.applied()
     }
 
-    /// Whether a lane has input, or has room again for waiting parcels. Apply asks for a turn itself if order has to act on its
-    /// news.
-    pub fn pending(&self) -> bool {
-        let OrderLanes { edges, store, apply, peer, asks, .. } = &self.lanes;
-        !(store.1.is_empty() && peer.1.is_empty() && asks.is_empty())
-            || store.0.may_settle()
-            || apply.0.may_settle()
-            || peer.0.may_settle()
-            || edges.iter().any(|edge| !edge.rx.is_empty() || edge.tx.may_settle())
+    /// Whether a channel has input, or has a free slot for overflow messages. Input from apply does not count, because apply
+    /// requests a turn itself when order must act.
+    pub fn has_pending_messages(&self) -> bool {
+        let OrderChannels { edges, store, apply, peer, admin_requests, .. } = &self.channels;
+        !(store.1.is_empty() && peer.1.is_empty() && admin_requests.is_empty())
+            || store.0.can_flush()
+            || apply.0.can_flush()
+            || peer.0.can_flush()
+            || edges.iter().any(|edge| !edge.rx.is_empty() || edge.tx.can_flush())
     }
 
     /// Whether there is anything to do in the next turn.
-    pub fn has_news(&self) -> bool {
-        self.pending() || !self.lanes.apply.1.is_empty()
+    pub fn has_work(&self) -> bool {
+        self.has_pending_messages() || !self.channels.apply.1.is_empty()
     }
 
-    /// Whether apply has made progress that the next reads of the log wait for.
+    /// Whether log reads are waiting for apply, and apply has reported progress.
     pub fn can_resume_feed(&self) -> bool {
-        self.feed.waits_for_apply() && !self.lanes.apply.1.is_empty()
+        self.apply_feed.waits_for_apply() && !self.channels.apply.1.is_empty()
     }
 
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> Turn {
-        if self.halted.is_some() {
+        if self.halt_reason.is_some() {
             return Turn::IDLE;
         }
-        self.settle();
+        self.flush_channels();
         self.announce_members();
-        self.take_peers(now);
-        self.take_store(now);
-        self.take_apply(now);
-        self.take_edges(now);
-        self.take_admin(now, wall_ms);
+        self.drain_peer_events(now);
+        self.drain_store_events(now);
+        self.drain_apply_events(now);
+        self.drain_edge_requests(now);
+        self.handle_admin_requests(now, wall_ms);
         if now >= self.replica.deadline() {
             self.replica.on_tick(now);
         }
-        self.carry_out(now);
+        self.execute_effects(now);
         self.replica.advance_plan(now, wall_ms);
         self.propose(now, wall_ms);
-        self.answer_planned();
+        self.respond_to_plan_waiters();
         self.advance_changes(now, wall_ms);
-        self.request_tickets(now);
+        self.request_read_index(now);
         self.replica.flush(now);
-        self.carry_out(now);
-        self.feed_apply(now);
+        self.execute_effects(now);
+        self.send_committed_batches(now);
         self.maintain(now);
-        self.announce_members(); // The peer stage must have new keys before the next caller comes.
+        self.announce_members(); // The peer stage needs new keys before the next peer connects.
         self.timings.on_committed(now, self.replica.commit());
-        let publish = self.timings.publish(now);
+        let next_publish_at = self.timings.publish(now);
         self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
             let messages = std::mem::take(&mut self.outbox);
-            self.lanes.peer.0.post(PeerIn::Send {
+            self.channels.peer.0.send_or_queue(PeerIn::Send {
                 messages,
-                standing: self.replica.standing(),
+                peer_state: self.replica.peer_state(),
                 links_seen: self.links_seen,
             });
         }
-        let waiting = self.reads.has_unasked() || !self.changes.is_empty();
-        let look = if waiting { self.check_at } else { Nanos::MAX };
-        let retry = if self.settle() { Nanos::MAX } else { now.plus(lane::RETRY) };
-        let others = [publish, self.gathers_until(now)].into_iter().flatten().min().unwrap_or(Nanos::MAX);
-        let deadline = self.replica.deadline().min(look).min(others).min(retry);
-        Turn { again: false, deadline }
+        let has_waiters = self.reads.has_unsent() || !self.change_requests.is_empty();
+        let check_deadline = if has_waiters { self.next_check_at } else { Nanos::MAX };
+        let retry_at = if self.flush_channels() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
+        let other_deadline =
+            [next_publish_at, self.linger_deadline(now)].into_iter().flatten().min().unwrap_or(Nanos::MAX);
+        let deadline = self.replica.deadline().min(check_deadline).min(other_deadline).min(retry_at);
+        Turn { has_more_work: false, deadline }
     }
 
-    /// Moves parcels that did not fit into the lanes. Ten thousand clients of a follower can cause one parcel each.
-    fn settle(&mut self) -> bool {
-        let lanes = &mut self.lanes;
-        let edges = lanes.edges.iter_mut().fold(true, |all, edge| edge.tx.settle() & all);
-        lanes.store.0.settle() & lanes.apply.0.settle() & lanes.peer.0.settle() & edges
+    /// Flushes the overflow queues, and returns true if all are empty. Overflow occurs because each of a follower's thousands of
+    /// clients can cause a separate message.
+    fn flush_channels(&mut self) -> bool {
+        let channels = &mut self.channels;
+        let edges = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
+        channels.store.0.flush() & channels.apply.0.flush() & channels.peer.0.flush() & edges
     }
 
-    // Input from the lanes.
+    // Input from the channels.
 
-    fn take_peers(&mut self, now: Nanos) {
-        while let Some(news) = self.lanes.peer.1.take() {
-            match news {
+    fn drain_peer_events(&mut self, now: Nanos) {
+        while let Some(event) = self.channels.peer.1.try_recv() {
+            match event {
                 PeerOut::Message { from, key, msg } => {
                     // Many other callers can make the replica forget the key from the hello.
-                    key.into_iter().for_each(|key| self.replica.note_key(from, key));
+                    key.into_iter().for_each(|key| self.replica.set_key(from, key));
                     self.on_message(now, from, msg);
                 }
                 PeerOut::Keys(report) => self.replica.on_key_report(now, report),
@@ -329,215 +332,237 @@ impl Order {
                     }
                 }
                 PeerOut::Down { id, refused } => self.replica.on_link_down(now, id, refused),
-                PeerOut::Hello { from, standing, key } => self.on_hello(now, from, standing, key),
+                PeerOut::Hello { from, peer_state, key } => self.on_hello(now, from, peer_state, key),
             }
-            self.carry_out(now);
+            self.execute_effects(now);
         }
     }
 
     fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) {
         let from = sender.id;
-        if let Msg::Appended { durable, .. } = msg {
-            self.timings.on_follower(now, from, durable);
+        if let Msg::AppendResponse { durable, .. } = msg {
+            self.timings.on_follower_ack(now, from, durable);
         }
         let Some(msg) = self.replica.on_message(now, sender, msg) else { return };
         match msg {
-            Msg::Forward { epoch, origin, first, count, commands } => {
-                let piece = Piece { origin, first, count, commands, arrived: now };
-                if epoch == self.replica.promised() && self.replica.is_leader() && piece.is_well_formed() {
-                    self.queue.admit(piece);
+            Msg::Forward { epoch, origin, first_sequence, count, commands } => {
+                let proposal = Proposal { origin, first_sequence, count, commands, arrived_at: now };
+                if epoch == self.replica.promised() && self.replica.is_leader() && proposal.is_well_formed() {
+                    self.queue.admit(proposal);
                 }
             }
-            Msg::Touches { ids } if self.replica.is_leader() => {
-                let at = self.replica.cluster_time(now);
-                self.lanes.apply.0.post(ApplyIn::Touches { from, at, ids });
+            Msg::KeepAlives { ids } if self.replica.is_leader() => {
+                let offset = self.replica.cluster_time(now);
+                self.channels.apply.0.send_or_queue(ApplyIn::KeepAlives { from, time: offset, ids });
             }
-            Msg::Touches { .. } => {}
-            Msg::Change { id, change } => self.take_change(now, Requester::Node { node: from, id }, change),
-            Msg::Changed { id, verdict } => self.on_changed(id, verdict),
-            Msg::Gone { ids } => self.notify_edges(|| EdgeOut::Gone(ids.clone())),
-            Msg::Digest { index, digest } => self.compare(from, index, digest),
-            Msg::Want { index, offset, .. } => self.on_want(now, from, index, offset),
-            Msg::Pull { index, since, offset, .. } => self.on_pull(now, from, (index, since), offset),
-            Msg::AskLeaf { at, request } => self.lanes.apply.0.post(ApplyIn::AskLeaf { from, at, request }),
-            Msg::HaveLeaf { at, bytes } => self.lanes.apply.0.post(ApplyIn::Leaf { from, at, bytes }),
+            Msg::KeepAlives { .. } => {}
+            Msg::MemberChange { id, change } => {
+                self.on_change_request(now, Requester::Node { node: from, id }, change)
+            }
+            Msg::MemberChangeResult { id, verdict } => self.on_change_response(id, verdict),
+            Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
+            Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
+            Msg::FetchSnapshot { index, offset, .. } => self.on_snapshot_request(now, from, index, offset),
+            Msg::FetchDelta { index, since, offset, .. } => {
+                self.on_delta_request(now, from, (index, since), offset)
+            }
+            Msg::LeafRequest { offset, request } => {
+                self.channels.apply.0.send_or_queue(ApplyIn::LeafRequest { from, offset, request })
+            }
+            Msg::LeafResponse { offset, bytes } => {
+                self.channels.apply.0.send_or_queue(ApplyIn::LeafResponse { from, offset, bytes })
+            }
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
 
-    fn take_store(&mut self, now: Nanos) {
-        while let Some(news) = self.lanes.store.1.take() {
-            match news {
-                StoreOut::Durable { upto, taken, .. } => {
-                    self.snapshots.on_log(taken);
-                    self.timings.on_durable(now, upto);
-                    self.replica.on_durable(now, upto);
+    fn drain_store_events(&mut self, now: Nanos) {
+        while let Some(event) = self.channels.store.1.try_recv() {
+            match event {
+                StoreOut::Durable { up_to, used_bytes, .. } => {
+                    self.snapshots.on_log_growth(used_bytes);
+                    self.timings.on_durable(now, up_to);
+                    self.replica.on_durable(now, up_to);
                 }
-                StoreOut::Marked(marks) => {
-                    self.replica.on_marked(now, &marks);
-                    self.recycle(marks.base.index);
+                StoreOut::HardStateSaved(hard_state) => {
+                    self.replica.on_hard_state_saved(now, &hard_state);
+                    self.recycle(hard_state.base.index);
                 }
-                StoreOut::CutDone { after, .. } => self.replica.on_cut_done(now, after),
-                StoreOut::Fetched { ticket, batches, damaged } => {
-                    if ticket == FOR_APPLY {
-                        self.feed.on_fetched();
+                StoreOut::Truncated { after, .. } => self.replica.on_truncated(now, after),
+                StoreOut::Fetched { request_id, batches, damaged } => {
+                    if request_id == APPLY_REQUEST_ID {
+                        self.apply_feed.on_fetched();
                     }
                     if let Some(index) = damaged {
                         tracing::error!(%index, "a batch of the log is damaged on the disk: it needs a peer's copy");
                         self.replica.on_damage(now, index);
                     }
-                    self.replica.on_fetched(now, ticket, &batches);
+                    self.replica.on_fetched(now, request_id, &batches);
                 }
                 StoreOut::Repaired { index } => self.replica.on_repaired(now, index),
-                StoreOut::Restarted { .. } => self.replica.on_restarted(now),
-                StoreOut::Rooted(root) => self.on_rooted(now, root),
+                StoreOut::LogReset { .. } => self.replica.on_log_reset(now),
+                StoreOut::RootWritten(root) => self.on_root_written(now, root),
                 StoreOut::SnapshotSealed { index, verified } => self.on_sealed(now, index, verified),
-                StoreOut::SnapshotWritten { index, ease } => {
+                StoreOut::SnapshotWritten { index, slack } => {
                     self.replica.on_part_written(index);
-                    self.lanes.apply.0.post(ApplyIn::SnapshotWritten { index, ease });
+                    self.channels.apply.0.send_or_queue(ApplyIn::SnapshotWritten { index, slack });
                 }
-                StoreOut::StripWritten { index } => self.lanes.apply.0.post(ApplyIn::StripWritten { index }),
-                StoreOut::StripDamaged(strip) => self.lanes.apply.0.post(ApplyIn::StripDamaged(strip)),
-                StoreOut::PagesBytes { ticket, bytes } => {
-                    self.lanes.apply.0.post(ApplyIn::PagesBytes { ticket, bytes })
+                StoreOut::ExtentWritten { index } => {
+                    self.channels.apply.0.send_or_queue(ApplyIn::ExtentWritten { index })
                 }
-                StoreOut::SnapshotBytes { ticket: FOR_APPLY, index, offset, block } => {
-                    self.lanes.apply.0.post(ApplyIn::SnapshotBytes { index, offset, block });
+                StoreOut::ExtentDamaged(extent) => {
+                    self.channels.apply.0.send_or_queue(ApplyIn::ExtentDamaged(extent))
                 }
-                StoreOut::SnapshotBytes { ticket, index, offset, block } if block.is_empty() => {
-                    tracing::error!(%index, offset, peer = ticket, "this snapshot cannot be read for a peer");
+                StoreOut::PagesBytes { request_id, bytes } => {
+                    self.channels.apply.0.send_or_queue(ApplyIn::PagesBytes { request_id, bytes })
+                }
+                StoreOut::SnapshotBytes { request_id: APPLY_REQUEST_ID, index, offset, block } => {
+                    self.channels.apply.0.send_or_queue(ApplyIn::SnapshotBytes { index, offset, block });
+                }
+                StoreOut::SnapshotBytes { request_id, index, offset, block } if block.is_empty() => {
+                    tracing::error!(%index, offset, peer = request_id, "this snapshot cannot be read for a peer");
                     self.replica.on_unreadable_snapshot(now, index);
                 }
-                StoreOut::SnapshotBytes { ticket, index, offset, block } => {
+                StoreOut::SnapshotBytes { request_id, index, offset, block } => {
                     let epoch = self.replica.promised();
-                    let part = Msg::Part { epoch, index, offset, bytes: block.to_vec() };
-                    self.outbox.push((NodeId(ticket as u8), part));
+                    let part = Msg::SnapshotPart { epoch, index, offset, bytes: block.to_vec() };
+                    self.outbox.push((NodeId(request_id as u8), part));
                 }
-                StoreOut::Full(full) => {
-                    self.space.set_log_full(now, full);
-                    self.replica.on_full(now, full);
+                StoreOut::LogFull(full) => {
+                    self.disk_space.set_log_full(now, full);
+                    self.replica.on_log_full(now, full);
                 }
-                StoreOut::Crowded(crowded) => self.space.set_crowded(crowded),
+                StoreOut::DiskFull(is_full) => self.disk_space.set_disk_full(is_full),
                 StoreOut::Failed(fault) => {
                     self.halt(format!("{fault}; the node stops, check the disk and start it again"));
                 }
             }
-            self.carry_out(now);
+            self.execute_effects(now);
         }
     }
 
-    fn take_apply(&mut self, now: Nanos) {
-        while let Some(news) = self.lanes.apply.1.take() {
-            match news {
-                ApplyOut::Applied { index, own, size } => {
-                    self.space.set_state_size(size);
-                    self.feed.on_applied(index);
-                    self.replica.applied = self.feed.applied();
+    fn drain_apply_events(&mut self, now: Nanos) {
+        while let Some(event) = self.channels.apply.1.try_recv() {
+            match event {
+                ApplyOut::Applied { index, applied_sequences, state_size } => {
+                    self.disk_space.set_state_size(state_size);
+                    self.apply_feed.on_applied(index);
+                    self.replica.applied = self.apply_feed.applied();
                     self.timings.on_applied(now, index);
-                    own.into_iter().for_each(|(lane, upto)| self.unapplied.on_applied(lane, upto));
+                    applied_sequences
+                        .into_iter()
+                        .for_each(|(edge_id, up_to)| self.unapplied.on_applied(edge_id, up_to));
                 }
-                ApplyOut::Due { count, commands } => {
+                ApplyOut::TimerCommands { count, commands } => {
                     if self.replica.is_leader() {
                         self.queue.push_internal(now, count, commands);
                     }
                 }
-                ApplyOut::Store(work) => {
-                    if let StoreIn::SnapshotChunk { index, offset: 0, .. } = work {
-                        self.replica.on_saving(index);
-                        self.carry_out(now);
+                ApplyOut::Store(request) => {
+                    if let StoreIn::SnapshotChunk { index, offset: 0, .. } = request {
+                        self.replica.on_snapshot_started(index);
+                        self.execute_effects(now);
                     }
-                    self.lanes.store.0.post(work);
+                    self.channels.store.0.send_or_queue(request);
                 }
-                ApplyOut::Saving { index } => {
-                    self.snapshots.on_due(index, self.replica.log().bytes_above(index));
-                    self.replica.on_saving(index);
-                    self.carry_out(now);
+                ApplyOut::CheckpointStarted { index } => {
+                    self.snapshots.on_started(index, self.replica.log().bytes_above(index));
+                    self.replica.on_snapshot_started(index);
+                    self.execute_effects(now);
                 }
-                ApplyOut::Receiving(life, news) => self.on_receiving(now, life, news),
-                ApplyOut::Part { to, index, part, bytes } => {
-                    let (epoch, offset) = (self.replica.promised(), part * PART as u64);
-                    self.outbox.push((to, Msg::Part { epoch, index, offset, bytes }));
+                ApplyOut::ReceiveProgress(attempt, event) => self.on_receive_event(now, attempt, event),
+                ApplyOut::DeltaPart { to, index, part, bytes } => {
+                    let (epoch, offset) = (self.replica.promised(), part * PART_BYTES as u64);
+                    self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
                 }
-                ApplyOut::Converted(root) => self.snapshots.add(root.index, root.bytes(), Some(root)),
-                ApplyOut::CannotGive { index } => self.replica.on_unreadable_snapshot(now, index),
-                ApplyOut::AskLeaf { at, request } => self.send_to_others(&Msg::AskLeaf { at, request }),
-                ApplyOut::Leaf { to, at, bytes } => self.outbox.push((to, Msg::HaveLeaf { at, bytes })),
+                ApplyOut::Converted(root) => self.snapshots.add(root.index, root.total_bytes(), Some(root)),
+                ApplyOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
+                ApplyOut::LeafRequest { offset, request } => {
+                    self.broadcast(&Msg::LeafRequest { offset, request })
+                }
+                ApplyOut::LeafResponse { to, offset, bytes } => {
+                    self.outbox.push((to, Msg::LeafResponse { offset, bytes }))
+                }
                 ApplyOut::StateDropped => self.replica.on_state_dropped(now),
                 ApplyOut::Snapshot { base, length, root } => {
                     self.snapshots.add(base.index, length, root);
                     self.snapshots.end_request();
-                    self.space.postpone_transfer(now);
-                    self.lanes.store.0.post(StoreIn::SnapshotKeep { index: base.index });
-                    self.replica.on_snapshot(now, base);
+                    self.disk_space.postpone_transfer(now);
+                    self.channels.store.0.send_or_queue(StoreIn::SnapshotKeep { index: base.index });
+                    self.replica.on_snapshot_saved(now, base);
                 }
-                ApplyOut::SnapshotLost { index } => {
+                ApplyOut::SnapshotFailed { index } => {
                     self.snapshots.end_request();
-                    self.snapshots.pause_until(now.plus(self.space.snapshot_pause()));
-                    self.replica.on_snapshot_lost();
+                    self.snapshots.pause_until(now.plus(self.disk_space.snapshot_backoff()));
+                    self.replica.on_snapshot_failed();
                     self.transfer_if_full(now);
-                    self.lanes.store.0.post(StoreIn::SnapshotDrop { index });
+                    self.channels.store.0.send_or_queue(StoreIn::SnapshotDiscard { index });
                 }
                 ApplyOut::Loaded { base, applied, is_replaced } => {
-                    self.feed.on_loaded(applied, is_replaced);
+                    self.apply_feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
                     self.snapshots.end_loading();
-                    if self.has_checkpoints() {
-                        self.snapshots.on_due(base.index, self.replica.log().bytes_above(base.index));
+                    if self.uses_checkpoints() {
+                        self.snapshots.on_started(base.index, self.replica.log().bytes_above(base.index));
                     }
-                    self.lanes.store.0.post(StoreIn::SnapshotKeep { index: base.index });
-                    self.replica.on_loaded(now, base);
+                    self.channels.store.0.send_or_queue(StoreIn::SnapshotKeep { index: base.index });
+                    self.replica.on_snapshot_loaded(now, base);
                 }
-                ApplyOut::LoadFailed { why, foreign: true, .. } => self.halt(why),
-                ApplyOut::LoadFailed { base, why, .. } => self.on_load_failed(now, base, &why),
-                ApplyOut::Gone { to, ids } if to == self.replica.me() => {
-                    self.notify_edges(|| EdgeOut::Gone(ids.clone()));
+                ApplyOut::LoadFailed { error, is_unsupported: true, .. } => self.halt(error),
+                ApplyOut::LoadFailed { base, error, .. } => self.on_load_failed(now, base, &error),
+                ApplyOut::Expired { to, ids } if to == self.replica.node_id() => {
+                    self.notify_edges(|| EdgeOut::Expired(ids.clone()));
                 }
-                ApplyOut::Gone { to, ids } => self.outbox.push((to, Msg::Gone { ids })),
+                ApplyOut::Expired { to, ids } => self.outbox.push((to, Msg::Expired { ids })),
                 ApplyOut::Digest { index, digest } => {
-                    self.send_to_others(&Msg::Digest { index, digest });
-                    self.compare(self.replica.me(), index, digest);
+                    self.broadcast(&Msg::Digest { index, digest });
+                    self.compare_digest(self.replica.node_id(), index, digest);
                 }
-                ApplyOut::Level(level) => {
-                    tracing::info!(node = %self.replica.me(), "the cluster is at feature level {level}");
+                ApplyOut::FeatureLevel(level) => {
+                    tracing::info!(node = %self.replica.node_id(), "the cluster is at feature level {level}");
                     self.level.on_applied(level);
                 }
-                ApplyOut::Halt(why) => self.halt(why),
+                ApplyOut::Halt(error) => self.halt(error),
             }
         }
     }
 
-    fn take_edges(&mut self, now: Nanos) {
-        for lane in 0..self.lanes.edges.len() {
-            while let Some(parcel) = self.lanes.edges[lane].rx.take() {
-                match parcel {
-                    EdgeIn::Intake(intake) => {
-                        for piece in queue::pieces(intake, self.limits.batch_bytes, now) {
-                            self.unapplied.push(piece.clone());
-                            self.submit(piece);
+    fn drain_edge_requests(&mut self, now: Nanos) {
+        for edge_id in 0..self.channels.edges.len() {
+            while let Some(message) = self.channels.edges[edge_id].rx.try_recv() {
+                match message {
+                    EdgeIn::Proposals(proposals) => {
+                        for proposal in queue::split_proposals(proposals, self.limits.batch_bytes, now) {
+                            self.unapplied.push(proposal.clone());
+                            self.submit(proposal);
                         }
                     }
                     EdgeIn::Reads(reads) => self.reads.push(reads),
-                    EdgeIn::Change { tag, change } => {
-                        self.take_change(now, Requester::Client { lane: lane as u8, tag }, change);
+                    EdgeIn::MemberChange { tag, change } => {
+                        self.on_change_request(
+                            now,
+                            Requester::Client { edge_id: edge_id as u8, tag },
+                            change,
+                        );
                     }
-                    EdgeIn::Touches(ids) => self.reads.touch(ids),
+                    EdgeIn::KeepAlives(ids) => self.reads.add_keep_alives(ids),
                 }
             }
         }
-        let touches = self.reads.gather(now);
-        self.touch(now, touches);
+        let keep_alives = self.reads.finish_group(now);
+        self.send_keep_alives(now, keep_alives);
     }
 
-    /// Tells the leader that these sessions and leases are alive.
-    fn touch(&mut self, now: Nanos, ids: Vec<(u8, u64)>) {
-        let me = self.replica.me();
+    /// Forwards keep-alives for these sessions and leases to the leader.
+    fn send_keep_alives(&mut self, now: Nanos, ids: Vec<(u8, u64)>) {
+        let node_id = self.replica.node_id();
         match self.replica.leader().filter(|_| !ids.is_empty()) {
-            Some(leader) if leader == me => {
-                let at = self.replica.cluster_time(now);
-                self.lanes.apply.0.post(ApplyIn::Touches { from: me, at, ids });
+            Some(leader) if leader == node_id => {
+                let time = self.replica.cluster_time(now);
+                self.channels.apply.0.send_or_queue(ApplyIn::KeepAlives { from: node_id, time, ids });
             }
             Some(_) if planted::is(Bug::LoseTouches) => {}
-            Some(leader) => self.outbox.push((leader, Msg::Touches { ids })),
+            Some(leader) => self.outbox.push((leader, Msg::KeepAlives { ids })),
             None => {} // Without a leader nothing expires.
         }
     }

@@ -1,62 +1,65 @@
-//! Commands on their way into the log: the leader's queue, and the copies that each node keeps for a retry.
+//! The leader's proposal queue, and the copies of unapplied proposals that each node keeps for retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Nanos, Origin, PAGE};
-use quorate_journal::{BATCH_HEAD, BATCH_MAX, Builder};
-use quorate_realms::refuse;
-use quorate_state::{Command, ENVELOPE, PAYLOAD_MAX};
+use quorate_journal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
+use quorate_realms::reject;
+use quorate_state::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
 
-use crate::parcel::Intake;
+use crate::message::Proposals;
 
-/// The bytes of commands that one batch holds.
-const BODY_MAX: usize = BATCH_MAX - BATCH_HEAD;
-const _: () = assert!(ENVELOPE + PAYLOAD_MAX == BODY_MAX);
+/// The maximum bytes of commands in one batch.
+const BODY_MAX: usize = BATCH_MAX - BATCH_HEADER_BYTES;
+const _: () = assert!(ENVELOPE_BYTES + PAYLOAD_MAX == BODY_MAX);
 
-/// The longest that a small batch waits for more commands.
-const GATHER: Nanos = Nanos(1_000_000);
+/// The maximum time that a small batch waits for more commands.
+const BATCH_LINGER: Nanos = Nanos(1_000_000);
 
 /// Consecutive commands of one origin, which enter the log together.
 #[derive(Clone, Debug)]
-pub struct Piece {
+pub struct Proposal {
     pub origin: Origin,
     /// The sequence of the first command.
-    pub first: u64,
+    pub first_sequence: u64,
     pub count: u32,
     pub commands: Arc<Vec<u8>>,
-    /// When the piece reached this node's order stage.
-    pub arrived: Nanos,
+    /// When the proposal reached this node's order stage.
+    pub arrived_at: Nanos,
 }
 
-impl Piece {
-    /// Whether the bytes are exactly `count` commands. Check this for a piece from another node.
+impl Proposal {
+    /// Whether the bytes decode to exactly `count` commands. Must be checked for every proposal from another node.
     pub fn is_well_formed(&self) -> bool {
         let mut rest = &self.commands[..];
-        (0..self.count).all(|_| Command::take(&mut rest).is_some())
+        (0..self.count).all(|_| Command::decode(&mut rest).is_some())
             && rest.is_empty()
-            && self.first < u64::MAX - u64::from(self.count)
+            && self.first_sequence < u64::MAX - u64::from(self.count)
     }
 }
 
-/// The commands of this node's clients that are not applied yet, in order for each lane. Every new leader receives them again.
+/// The proposals of local clients that are not yet applied, in order per edge. They are resent to every new leader.
 #[derive(Debug, Default)]
-pub struct Unapplied(BTreeMap<u8, VecDeque<Piece>>);
+pub struct UnappliedProposals(BTreeMap<u8, VecDeque<Proposal>>);
 
-impl Unapplied {
-    pub fn push(&mut self, piece: Piece) {
-        self.0.entry(piece.origin.lane()).or_default().push_back(piece);
+impl UnappliedProposals {
+    pub fn push(&mut self, proposal: Proposal) {
+        self.0.entry(proposal.origin.edge_id()).or_default().push_back(proposal);
     }
 
-    /// The commands of `lane` are applied up to the sequence `upto`.
-    pub fn on_applied(&mut self, lane: u8, upto: u64) {
-        let Some(pieces) = self.0.get_mut(&lane) else { return };
-        while pieces.front().is_some_and(|piece| piece.first + u64::from(piece.count) <= upto + 1) {
-            pieces.pop_front();
+    /// Drops the proposals of `edge_id` that are fully applied, given its last applied sequence `up_to`.
+    pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
+        let Some(proposals) = self.0.get_mut(&edge_id) else { return };
+        while proposals
+            .front()
+            .is_some_and(|proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1)
+        {
+            proposals.pop_front();
         }
     }
 
-    pub fn to_vec(&self) -> Vec<Piece> {
+    pub fn to_vec(&self) -> Vec<Proposal> {
         self.0.values().flatten().cloned().collect()
     }
 
@@ -68,152 +71,162 @@ impl Unapplied {
 /// The leader's commands for its next batches. Within an epoch, the commands of each origin pass through the queue in
 /// sequence, without gaps or duplicates.
 #[derive(Debug, Default)]
-pub struct Queue {
-    pieces: VecDeque<Piece>,
+pub struct ProposalQueue {
+    proposals: VecDeque<Proposal>,
     /// The next sequence expected from each origin in this epoch.
-    next: BTreeMap<Origin, u64>,
+    next_sequence: BTreeMap<Origin, u64>,
 }
 
-impl Queue {
+impl ProposalQueue {
     pub fn len(&self) -> usize {
-        self.pieces.len()
+        self.proposals.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.proposals.is_empty()
     }
 
     /// Empties the queue when the leader changes. The origins send their commands again.
     pub fn clear(&mut self) {
-        self.pieces.clear();
-        self.next.clear();
+        self.proposals.clear();
+        self.next_sequence.clear();
     }
 
     /// Queues commands that the leader issues itself, such as expirations. They have no origin and are not retried.
     pub fn push_internal(&mut self, now: Nanos, count: u32, commands: Vec<u8>) {
         let commands = Arc::new(commands);
-        self.push(Piece { origin: Origin(0), first: 0, count, commands, arrived: now });
+        self.push(Proposal { origin: Origin(0), first_sequence: 0, count, commands, arrived_at: now });
     }
 
-    /// Queues a piece, without the commands that were already queued in this epoch.
-    pub fn admit(&mut self, mut piece: Piece) {
-        let next = self.next.entry(piece.origin).or_insert(piece.first);
-        let end = piece.first + u64::from(piece.count);
-        if piece.first > *next || end <= *next {
-            return; // A gap means that the link broke: everything is sent again.
+    /// Queues a proposal, skipping commands that were already queued in this epoch.
+    pub fn admit(&mut self, mut proposal: Proposal) {
+        let next_sequence = self.next_sequence.entry(proposal.origin).or_insert(proposal.first_sequence);
+        let end = proposal.first_sequence + u64::from(proposal.count);
+        if proposal.first_sequence > *next_sequence || end <= *next_sequence {
+            return; // A duplicate or a gap. A gap means that the link broke, so the origin will resend everything.
         }
-        if piece.first < *next {
-            let drop = (*next - piece.first) as usize;
-            let mut rest = &piece.commands[..];
-            (0..drop).for_each(|_| drop_command(&mut rest));
-            piece = Piece {
-                first: *next,
-                count: piece.count - drop as u32,
+        if proposal.first_sequence < *next_sequence {
+            let duplicate_count = (*next_sequence - proposal.first_sequence) as usize;
+            let mut rest = &proposal.commands[..];
+            (0..duplicate_count).for_each(|_| skip_command(&mut rest));
+            proposal = Proposal {
+                first_sequence: *next_sequence,
+                count: proposal.count - duplicate_count as u32,
                 commands: Arc::new(rest.to_vec()),
-                ..piece
+                ..proposal
             };
         }
-        *next = end;
-        self.push(piece);
+        *next_sequence = end;
+        self.push(proposal);
     }
 
-    /// Queues a piece. One that no batch can hold is split into single commands.
-    fn push(&mut self, piece: Piece) {
-        if piece.commands.len() <= BODY_MAX {
-            return self.pieces.push_back(piece);
+    /// Queues a proposal. A proposal that exceeds the maximum batch size is split into single commands.
+    fn push(&mut self, proposal: Proposal) {
+        if proposal.commands.len() <= BODY_MAX {
+            return self.proposals.push_back(proposal);
         }
-        for (first, Command { envelope, payload }) in (piece.first..).zip(Command::all(&piece.commands)) {
+        for (first_sequence, Command { envelope, payload }) in
+            (proposal.first_sequence..).zip(Command::decode_all(&proposal.commands))
+        {
             let mut command = Vec::new();
             // A follower of release 0.3.0 does not check the size.
             if Command::encode(envelope, 0, &mut command, |out| out.extend_from_slice(payload)).is_err() {
-                refuse::too_large(envelope, &mut command);
+                reject::write_too_large(envelope, &mut command);
             }
-            self.pieces.push_back(Piece { first, count: 1, commands: Arc::new(command), ..piece });
+            self.proposals.push_back(Proposal {
+                first_sequence,
+                count: 1,
+                commands: Arc::new(command),
+                ..proposal
+            });
         }
     }
 
-    /// How long the oldest piece has waited.
-    pub fn waited(&self, now: Nanos) -> Nanos {
-        self.pieces.front().map_or(Nanos(0), |piece| now.since(piece.arrived))
+    /// How long the oldest proposal has waited.
+    pub fn oldest_wait(&self, now: Nanos) -> Nanos {
+        self.proposals.front().map_or(Nanos(0), |proposal| now.since(proposal.arrived_at))
     }
 
-    /// Until when the queued commands wait for more, if they do. `in_flight` returns the bytes of the uncommitted batches.
-    pub fn gathers_until(&self, now: Nanos, in_flight: impl Fn() -> usize) -> Option<Nanos> {
-        let first = self.pieces.front()?.arrived;
-        let mut bytes = BATCH_HEAD;
-        let is_small = self.pieces.iter().all(|piece| {
-            bytes += piece.commands.len();
+    /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait. `in_flight_bytes` returns
+    /// the size of the uncommitted batches.
+    pub fn linger_deadline(&self, now: Nanos, in_flight_bytes: impl Fn() -> usize) -> Option<Nanos> {
+        let oldest_arrival = self.proposals.front()?.arrived_at;
+        let mut bytes = BATCH_HEADER_BYTES;
+        let is_small = self.proposals.iter().all(|proposal| {
+            bytes += proposal.commands.len();
             bytes < PAGE
         });
-        let until = first.plus(GATHER);
-        (is_small && now < until && is_outweighed(bytes, in_flight())).then_some(until)
+        let deadline = oldest_arrival.plus(BATCH_LINGER);
+        (is_small && now < deadline && should_linger(bytes, in_flight_bytes())).then_some(deadline)
     }
 
-    /// Replaces the commands that add data by small stubs, so that many writers do not delay a deletion in a full log.
-    pub fn replace_by_stubs(&mut self, level: u16) {
-        for piece in &mut self.pieces {
-            if let Some(stubs) = refuse::stubs(&piece.commands, level) {
-                piece.commands = Arc::new(stubs);
+    /// Replaces the commands that add data with small rejections, so that many writers cannot delay a deletion when the log is
+    /// full.
+    pub fn replace_with_rejections(&mut self, level: u16) {
+        for proposal in &mut self.proposals {
+            if let Some(rejections) = reject::reject_growing_commands(&proposal.commands, level) {
+                proposal.commands = Arc::new(rejections);
             }
         }
     }
 
-    /// Takes queued commands as the body of the next batch: up to `most` bytes, or one larger piece. With `stub_level`, stubs
-    /// of that feature level replace the commands that add data.
-    pub fn take_body(&mut self, most: usize, stub_level: Option<u16>) -> Builder {
+    /// Dequeues the body of the next batch, which is up to `max_bytes` or a single larger proposal. If `rejection_level` is set,
+    /// commands that add data are replaced with rejections of that feature level.
+    pub fn take_body(&mut self, max_bytes: usize, rejection_level: Option<u16>) -> BatchBuilder {
         let mut bytes = 0;
-        let fits = |piece: &&Piece| {
-            bytes += piece.commands.len();
-            bytes <= most
+        let fits = |proposal: &&Proposal| {
+            bytes += proposal.commands.len();
+            bytes <= max_bytes
         };
-        let take = self.pieces.iter().take_while(fits).count().max(1);
-        let size = self.pieces.iter().take(take).map(|piece| piece.commands.len()).sum::<usize>();
-        let mut body = Builder::with_capacity(BATCH_HEAD + size);
-        for piece in self.pieces.drain(..take) {
-            let stubs = stub_level.and_then(|level| refuse::stubs(&piece.commands, level));
-            body.push(stubs.as_deref().unwrap_or(&piece.commands), piece.count);
+        let count = self.proposals.iter().take_while(fits).count().max(1);
+        let size = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
+        let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + size);
+        for proposal in self.proposals.drain(..count) {
+            let rejections =
+                rejection_level.and_then(|level| reject::reject_growing_commands(&proposal.commands, level));
+            body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
         }
         body
     }
 }
 
-/// Whether a small batch should wait for more commands. A batch of less than a page costs every node as much as a full page:
-/// synced writes, messages, wake-ups. So it joins the batches in flight only if it is about as large as all of them together:
-/// then two single writers do not wait for each other, and many writers share batches.
-fn is_outweighed(bytes: usize, under_way: usize) -> bool {
-    under_way / 4 * 3 > bytes
+/// Whether a small batch should wait for more commands. A batch smaller than a page costs every node as many synced writes,
+/// messages and wakeups as a full page. It is therefore sent immediately only if it is about as large as all in-flight batches
+/// combined. Two sequential writers then never wait for each other, while many writers share batches.
+fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
+    in_flight_bytes / 4 * 3 > bytes
 }
 
-/// Splits a turn's commands into pieces that fit into a batch: a busy edge takes in more at a time than one batch holds, and a
-/// piece always goes into the log as a whole. (Three thousand writes of 1 KB in one turn stopped a leader, and then the next.)
-pub fn pieces(intake: Intake, most: usize, arrived: Nanos) -> Vec<Piece> {
-    let Intake { origin, first, count, commands } = intake;
-    if commands.len() <= most {
-        return vec![Piece { origin, first, count, commands: Arc::new(commands), arrived }];
+/// Splits one turn's commands into proposals that each fit in a batch. A proposal never spans batches, and a busy edge can
+/// receive more than a batch per turn. (Without this, 3,000 writes of 1 KB in one turn stopped a leader and then its successor.)
+pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) -> Vec<Proposal> {
+    let Proposals { origin, first_sequence, count, commands } = input;
+    if commands.len() <= max_bytes {
+        return vec![Proposal { origin, first_sequence, count, commands: Arc::new(commands), arrived_at }];
     }
-    let (mut pieces, mut next, mut rest) = (Vec::new(), first, &commands[..]);
+    let (mut proposals, mut next_sequence, mut rest) = (Vec::new(), first_sequence, &commands[..]);
     while !rest.is_empty() {
-        let (from, mut taken, mut count) = (rest, 0, 0);
+        let (start, mut taken_bytes, mut count) = (rest, 0, 0);
         while !rest.is_empty() {
-            let before = rest;
-            drop_command(&mut rest);
-            let length = from.len() - rest.len();
-            if count > 0 && length > most {
-                rest = before;
+            let previous_rest = rest;
+            skip_command(&mut rest);
+            let length = start.len() - rest.len();
+            if count > 0 && length > max_bytes {
+                rest = previous_rest;
                 break;
             }
-            (taken, count) = (length, count + 1);
+            (taken_bytes, count) = (length, count + 1);
         }
-        let commands = Arc::new(from[..taken].to_vec());
-        pieces.push(Piece { origin, first: next, count, commands, arrived });
-        next += u64::from(count);
+        let commands = Arc::new(start[..taken_bytes].to_vec());
+        proposals.push(Proposal { origin, first_sequence: next_sequence, count, commands, arrived_at });
+        next_sequence += u64::from(count);
     }
-    pieces
+    proposals
 }
 
-fn drop_command(rest: &mut &[u8]) {
-    let taken = Command::take(rest);
-    assert!(taken.is_some(), "a parcel has fewer commands than its count");
+fn skip_command(rest: &mut &[u8]) {
+    let command = Command::decode(rest);
+    assert!(command.is_some(), "a parcel has fewer commands than its count");
 }
 
 #[cfg(test)]
@@ -223,61 +236,74 @@ mod tests {
 
     use super::*;
 
-    /// Clients with one write at a time each: two of them never wait for each other, the third does.
+    /// With one outstanding write per client, two clients never wait for each other, but a third client waits.
     #[test]
     fn many_small_writes_share_batches() {
-        let batch = |writes: usize| BATCH_HEAD + writes * 200;
-        assert!(!is_outweighed(batch(1), 0));
-        assert!(!is_outweighed(batch(1), batch(1)));
-        assert!(is_outweighed(batch(1), 2 * batch(1)));
-        assert!(!is_outweighed(batch(3), 2 * batch(1)));
+        let batch = |writes: usize| BATCH_HEADER_BYTES + writes * 200;
+        assert!(!should_linger(batch(1), 0));
+        assert!(!should_linger(batch(1), batch(1)));
+        assert!(should_linger(batch(1), 2 * batch(1)));
+        assert!(!should_linger(batch(3), 2 * batch(1)));
     }
 
     #[test]
     fn a_turn_too_large_for_one_batch_is_split() {
         let origin = Origin::new(NodeId(1), 2, BootCount(7));
         let sizes: Vec<usize> =
-            (0..4000).map(|nth| if nth == 1000 { 900 << 10 } else { nth % 1500 }).collect();
+            (0..4000).map(|index| if index == 1000 { 900 << 10 } else { index % 1500 }).collect();
         let mut commands = Vec::new();
-        for (nth, size) in sizes.iter().enumerate() {
-            let envelope = Envelope { origin, sequence: 5 + nth as u64, ..Envelope::default() };
-            envelope.write(&vec![nth as u8; *size], &mut commands);
+        for (index, size) in sizes.iter().enumerate() {
+            let envelope = Envelope { origin, sequence: 5 + index as u64, ..Envelope::default() };
+            envelope.write(&vec![index as u8; *size], &mut commands);
         }
         assert!(commands.len() > BATCH_MAX);
-        let intake = Intake { origin, first: 5, count: 4000, commands: commands.clone() };
-        let pieces = pieces(intake, 512 << 10, Nanos(0));
-        let mut next = 5;
-        for piece in &pieces {
-            assert!(piece.commands.len() <= 512 << 10 || piece.count == 1, "{}", piece.commands.len());
-            assert_eq!((piece.first, piece.origin), (next, origin));
-            assert_eq!(Command::all(&piece.commands).count(), piece.count as usize);
-            next += u64::from(piece.count);
+        let input = Proposals { origin, first_sequence: 5, count: 4000, commands: commands.clone() };
+        let proposals = split_proposals(input, 512 << 10, Nanos(0));
+        let mut next_sequence = 5;
+        for proposal in &proposals {
+            assert!(
+                proposal.commands.len() <= 512 << 10 || proposal.count == 1,
+                "{}",
+                proposal.commands.len()
+            );
+            assert_eq!((proposal.first_sequence, proposal.origin), (next_sequence, origin));
+            assert_eq!(Command::decode_all(&proposal.commands).count(), proposal.count as usize);
+            next_sequence += u64::from(proposal.count);
         }
-        assert_eq!(next, 4005);
-        assert_eq!(pieces.iter().flat_map(|piece| piece.commands.to_vec()).collect::<Vec<u8>>(), commands);
+        assert_eq!(next_sequence, 4005);
+        assert_eq!(
+            proposals.iter().flat_map(|proposal| proposal.commands.to_vec()).collect::<Vec<u8>>(),
+            commands
+        );
     }
 
-    fn drain(queue: &mut Queue) -> u32 {
+    fn drain(queue: &mut ProposalQueue) -> u32 {
         std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_body(512 << 10, None).count())).sum()
     }
 
     /// The leader expires up to 128 znodes at a time, and each command holds a path.
     #[test]
     fn the_leaders_own_commands_are_split() {
-        let (mut queue, mut commands) = (Queue::default(), Vec::new());
+        let (mut queue, mut commands) = (ProposalQueue::default(), Vec::new());
         (0..128).for_each(|_| Envelope::default().write(&[1; 32_000], &mut commands));
         queue.push_internal(Nanos(0), 128, commands);
         assert_eq!(drain(&mut queue), 128);
     }
 
-    /// A follower of release 0.3.0 forwards such a command.
+    /// Followers of release 0.3.0 forward oversized commands.
     #[test]
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
-        let mut commands = vec![0; ENVELOPE + BATCH_MAX];
+        let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];
         commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
-        let mut queue = Queue::default();
+        let mut queue = ProposalQueue::default();
         let commands = Arc::new(commands);
-        queue.admit(Piece { origin: Origin(1), first: 1, count: 1, commands, arrived: Nanos(0) });
+        queue.admit(Proposal {
+            origin: Origin(1),
+            first_sequence: 1,
+            count: 1,
+            commands,
+            arrived_at: Nanos(0),
+        });
         assert_eq!(drain(&mut queue), 1);
     }
 }

@@ -1,186 +1,195 @@
-//! Linearizable reads that wait until the replica confirms that this node is up to date. Each request to the replica has a
-//! ticket, which covers all reads that wait at that time.
+//! Queues linearizable reads until the replica returns a read index for them. One read index request covers all reads that are
+//! waiting when it is sent.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_base::{BootCount, Nanos};
 
-use crate::parcel::Reads;
+use crate::message::Reads;
 
-/// Sessions and leases that are alive: realm and id.
-type Touches = Vec<(u8, u64)>;
+/// The (realm, id) of sessions and leases to keep alive.
+type KeepAlives = Vec<(u8, u64)>;
 
 #[derive(Debug)]
-struct Waiting {
+struct ReadGroup {
     reads: Vec<Reads>,
-    /// Keep-alives that arrived with these reads: see `ticket`.
-    touches: Touches,
-    since: Nanos,
+    /// Keep-alives that arrived with these reads. See `ReadIndexQueue::start_request`.
+    keep_alives: KeepAlives,
+    queued_at: Nanos,
 }
 
 #[derive(Debug)]
-pub struct WaitingReads {
+pub struct ReadIndexQueue {
     /// Reads of this turn.
-    fresh: Vec<Reads>,
-    touches: Touches,
-    /// Reads without a ticket: there is no leader, or their ticket has failed. The oldest first.
-    unasked: VecDeque<Waiting>,
-    asked: BTreeMap<u64, Waiting>,
-    next: u64,
+    incoming: Vec<Reads>,
+    keep_alives: KeepAlives,
+    /// Reads without a request in flight, because there is no leader or their request failed. Oldest first.
+    unsent: VecDeque<ReadGroup>,
+    in_flight: BTreeMap<u64, ReadGroup>,
+    next_id: u64,
 }
 
-impl WaitingReads {
-    /// Numbers of earlier boots are not used again: an answer to one of those would be about older reads.
-    pub fn new(boot: BootCount) -> WaitingReads {
-        WaitingReads {
-            fresh: Vec::new(),
-            touches: Vec::new(),
-            unasked: VecDeque::new(),
-            asked: BTreeMap::new(),
-            next: (boot.0 >> 8) << 40, // Bits that are random, and bits that count boots.
+impl ReadIndexQueue {
+    /// Ids are derived from `boot`, so that a late response to an earlier boot's request cannot confirm newer reads.
+    pub fn new(boot: BootCount) -> ReadIndexQueue {
+        ReadIndexQueue {
+            incoming: Vec::new(),
+            keep_alives: Vec::new(),
+            unsent: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            next_id: (boot.0 >> 8) << 40, // The high bits are partly random and partly the boot count.
         }
     }
 
-    /// Returns a number that this boot has not used.
-    pub fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    /// Returns a fresh id for a forwarded membership change.
+    pub fn allocate_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
     }
 
     pub fn push(&mut self, reads: Reads) {
-        self.fresh.push(reads);
+        self.incoming.push(reads);
     }
 
     /// Adds keep-alives of this turn.
-    pub fn touch(&mut self, touches: Touches) {
-        self.touches.extend(touches);
+    pub fn add_keep_alives(&mut self, keep_alives: KeepAlives) {
+        self.keep_alives.extend(keep_alives);
     }
 
     /// Groups the reads of this turn. Returns the keep-alives if no reads follow them.
-    pub fn gather(&mut self, now: Nanos) -> Touches {
-        let (reads, touches) = (std::mem::take(&mut self.fresh), std::mem::take(&mut self.touches));
+    pub fn finish_group(&mut self, now: Nanos) -> KeepAlives {
+        let (reads, keep_alives) =
+            (std::mem::take(&mut self.incoming), std::mem::take(&mut self.keep_alives));
         if reads.is_empty() {
-            return touches;
+            return keep_alives;
         }
-        self.unasked.push_back(Waiting { reads, touches, since: now });
-        Touches::new()
+        self.unsent.push_back(ReadGroup { reads, keep_alives, queued_at: now });
+        KeepAlives::new()
     }
 
-    /// Whether some reads have no ticket.
-    pub fn has_unasked(&self) -> bool {
-        !self.unasked.is_empty()
+    /// Whether any reads need a read index request.
+    pub fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
     }
 
-    /// Removes and returns the reads that have waited without a ticket for longer than `patience`.
-    pub fn give_up(&mut self, now: Nanos, patience: Nanos) -> Vec<Reads> {
-        let late = self.unasked.iter().take_while(|waiting| now.since(waiting.since) > patience).count();
-        self.unasked.drain(..late).flat_map(|waiting| waiting.reads).collect()
+    /// Removes and returns the unsent reads that have waited longer than `timeout`.
+    pub fn take_expired(&mut self, now: Nanos, timeout: Nanos) -> Vec<Reads> {
+        let expired_count =
+            self.unsent.iter().take_while(|group| now.since(group.queued_at) > timeout).count();
+        self.unsent.drain(..expired_count).flat_map(|group| group.reads).collect()
     }
 
-    /// Creates a ticket for all reads that have none. Their keep-alives are sent to the leader before each ticket, because a
-    /// client that sends a keep-alive and then reads takes the response as proof that the leader has received the keep-alive.
-    pub fn ticket(&mut self) -> (u64, Touches) {
-        let since = self.unasked.front().map_or(Nanos(0), |waiting| waiting.since);
-        let (mut reads, mut touches) = (Vec::new(), Touches::new());
-        for waiting in self.unasked.drain(..) {
-            reads.extend(waiting.reads);
-            touches.extend(waiting.touches);
+    /// Starts one read index request for all unsent reads. The caller must send the returned keep-alives to the leader first, on
+    /// every attempt. A client that sends a keep-alive and then reads treats the response as proof that the leader received the
+    /// keep-alive.
+    pub fn start_request(&mut self) -> (u64, KeepAlives) {
+        let queued_at = self.unsent.front().map_or(Nanos(0), |group| group.queued_at);
+        let (mut reads, mut keep_alives) = (Vec::new(), KeepAlives::new());
+        for group in self.unsent.drain(..) {
+            reads.extend(group.reads);
+            keep_alives.extend(group.keep_alives);
         }
-        let ticket = self.next;
-        self.next += 1;
-        self.asked.insert(ticket, Waiting { reads, touches: touches.clone(), since });
-        (ticket, touches)
+        let request_id = self.next_id;
+        self.next_id += 1;
+        self.in_flight.insert(request_id, ReadGroup { reads, keep_alives: keep_alives.clone(), queued_at });
+        (request_id, keep_alives)
     }
 
-    /// Returns the reads that can be answered once the ticket is confirmed. This confirms all earlier tickets, too, so reads are
-    /// answered in the order in which they were asked.
-    pub fn ready(&mut self, ticket: u64) -> Option<Vec<Reads>> {
-        if !self.asked.contains_key(&ticket) {
+    /// Returns the reads of a confirmed request and of all earlier requests. A later read index is valid for earlier reads too,
+    /// and this keeps the reads in arrival order.
+    pub fn on_confirmed(&mut self, request_id: u64) -> Option<Vec<Reads>> {
+        if !self.in_flight.contains_key(&request_id) {
             return None;
         }
-        let later = self.asked.split_off(&(ticket + 1));
-        let due = std::mem::replace(&mut self.asked, later);
-        Some(due.into_values().flat_map(|waiting| waiting.reads).collect())
+        let later_requests = self.in_flight.split_off(&(request_id + 1));
+        let confirmed = std::mem::replace(&mut self.in_flight, later_requests);
+        Some(confirmed.into_values().flat_map(|group| group.reads).collect())
     }
 
-    /// No quorum has confirmed the ticket: its reads and all later ones need a new one. (Worlds with sessions, seed 224: after a
-    /// link broke, a later ticket was confirmed first, and a session gave one read the answer of another.)
-    pub fn failed(&mut self, ticket: u64) {
-        if self.asked.contains_key(&ticket) {
-            let failed = self.asked.split_off(&ticket);
-            failed.into_values().rev().for_each(|waiting| self.unasked.push_front(waiting));
+    /// Requeues the reads of a failed request and of all later requests, to preserve their order. (Simulator with sessions, seed
+    /// 224: after a link broke, a later request was confirmed first, and a session matched a response to the wrong read.)
+    pub fn on_failed(&mut self, request_id: u64) {
+        if self.in_flight.contains_key(&request_id) {
+            let failed = self.in_flight.split_off(&request_id);
+            failed.into_values().rev().for_each(|group| self.unsent.push_front(group));
         }
     }
 
-    /// How many tickets wait for an answer, and how many groups of reads for a ticket.
+    /// Returns (requests in flight, unsent read groups).
     pub fn counts(&self) -> (usize, usize) {
-        (self.asked.len(), self.unasked.len())
+        (self.in_flight.len(), self.unsent.len())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parcel::ReadItem;
+    use crate::message::ReadItem;
 
-    /// Regression: a boot that had used a million tickets once ran into the numbers of the next boot.
+    /// Regression: after a million requests, the ids of one boot overlapped those of the next boot.
     #[test]
-    fn tickets_of_two_boots_are_far_apart() {
-        let boot = BootCount(1_780_000_000_000); // The first boot count is a date.
-        let [before, after] = [boot, boot.next(0)].map(|boot| WaitingReads::new(boot).ticket().0);
-        assert!(after.wrapping_sub(before) > 1 << 40);
+    fn request_ids_of_two_boots_do_not_overlap() {
+        let boot = BootCount(1_780_000_000_000); // The initial boot count is a timestamp.
+        let [first_boot_id, second_boot_id] =
+            [boot, boot.next(0)].map(|boot| ReadIndexQueue::new(boot).start_request().0);
+        assert!(second_boot_id.wrapping_sub(first_boot_id) > 1 << 40);
     }
 
-    fn ask(waiting: &mut WaitingReads, tag: u64) -> u64 {
-        let item = ReadItem { tag, realm: 1, end: 0, after: 0, ..ReadItem::default() };
-        waiting.push(Reads { lane: 0, items: vec![item], queries: vec![] });
-        waiting.gather(Nanos(tag));
-        waiting.ticket().0
+    fn submit_read(queue: &mut ReadIndexQueue, tag: u64) -> u64 {
+        let item = ReadItem { tag, realm: 1, end: 0, after_sequence: 0, ..ReadItem::default() };
+        queue.push(Reads { edge_id: 0, items: vec![item], queries: vec![] });
+        queue.finish_group(Nanos(tag));
+        queue.start_request().0
     }
 
     fn tags(reads: &[Reads]) -> Vec<u64> {
         reads.iter().flat_map(|reads| reads.items.iter().map(|item| item.tag)).collect()
     }
 
-    /// Regression: a broken link lost one ticket but not later ones. Doors match responses to requests by their order.
+    /// Regression: a broken link lost one read index request but not later ones. Doors match responses to requests by their
+    /// order.
     #[test]
-    fn reads_are_answered_in_request_order_regardless_of_their_tickets() {
-        let mut waiting = WaitingReads::new(BootCount(1));
-        let tickets = [1, 2, 3].map(|tag| ask(&mut waiting, tag));
-        let ready = waiting.ready(tickets[1]).unwrap();
-        assert_eq!(tags(&ready), [1, 2], "a ticket confirms earlier reads, too");
-        assert!(waiting.ready(tickets[0]).is_none(), "its reads are answered already");
+    fn reads_complete_in_request_order() {
+        let mut queue = ReadIndexQueue::new(BootCount(1));
+        let request_ids = [1, 2, 3].map(|tag| submit_read(&mut queue, tag));
+        let confirmed = queue.on_confirmed(request_ids[1]).unwrap();
+        assert_eq!(tags(&confirmed), [1, 2], "a ticket confirms earlier reads, too");
+        assert!(queue.on_confirmed(request_ids[0]).is_none(), "its reads are answered already");
 
-        let later = [4, 5].map(|tag| ask(&mut waiting, tag));
-        waiting.failed(later[0]);
-        assert!(waiting.ready(later[1]).is_none(), "it waits for the one in front");
-        assert!(waiting.has_unasked());
-        waiting.failed(tickets[2]);
-        let (again, _) = waiting.ticket();
-        assert_eq!(tags(&waiting.ready(again).unwrap()), [3, 4, 5], "all are asked again, in their order");
+        let later_requests = [4, 5].map(|tag| submit_read(&mut queue, tag));
+        queue.on_failed(later_requests[0]);
+        assert!(queue.on_confirmed(later_requests[1]).is_none(), "it waits for the one in front");
+        assert!(queue.has_unsent());
+        queue.on_failed(request_ids[2]);
+        let (retry_id, _) = queue.start_request();
+        assert_eq!(
+            tags(&queue.on_confirmed(retry_id).unwrap()),
+            [3, 4, 5],
+            "all are asked again, in their order"
+        );
     }
 
-    /// A link broke: the read behind a check's refresh was sent again, but the refresh was not.
+    /// Regression: after a link broke, the read that followed a health check's keep-alive was resent, but the keep-alive was not.
     #[test]
     fn keep_alives_are_resent_with_the_reads_behind_them() {
-        let mut waiting = WaitingReads::new(BootCount(1));
-        waiting.touch(vec![(5, 1)]);
-        assert_eq!(waiting.gather(Nanos(1)), [(5, 1)], "no read follows the touch");
-        waiting.touch(vec![(5, 2)]);
-        waiting.push(Reads { lane: 0, items: vec![], queries: vec![] });
-        assert_eq!(waiting.gather(Nanos(2)), []);
-        let (ticket, touches) = waiting.ticket();
-        assert_eq!(touches, [(5, 2)]);
-        waiting.failed(ticket);
-        assert_eq!(waiting.ticket().1, [(5, 2)]);
+        let mut queue = ReadIndexQueue::new(BootCount(1));
+        queue.add_keep_alives(vec![(5, 1)]);
+        assert_eq!(queue.finish_group(Nanos(1)), [(5, 1)], "no read follows the touch");
+        queue.add_keep_alives(vec![(5, 2)]);
+        queue.push(Reads { edge_id: 0, items: vec![], queries: vec![] });
+        assert_eq!(queue.finish_group(Nanos(2)), []);
+        let (request_id, keep_alives) = queue.start_request();
+        assert_eq!(keep_alives, [(5, 2)]);
+        queue.on_failed(request_id);
+        assert_eq!(queue.start_request().1, [(5, 2)]);
     }
 
     #[test]
     fn reads_time_out_without_a_leader() {
-        let mut waiting = WaitingReads::new(BootCount(1));
-        let tickets = [10, 20].map(|tag| ask(&mut waiting, tag));
-        waiting.failed(tickets[0]);
-        assert_eq!(tags(&waiting.give_up(Nanos(25), Nanos(10))), [10]);
-        assert_eq!(waiting.counts(), (0, 1));
+        let mut queue = ReadIndexQueue::new(BootCount(1));
+        let request_ids = [10, 20].map(|tag| submit_read(&mut queue, tag));
+        queue.on_failed(request_ids[0]);
+        assert_eq!(tags(&queue.take_expired(Nanos(25), Nanos(10))), [10]);
+        assert_eq!(queue.counts(), (0, 1));
     }
 }

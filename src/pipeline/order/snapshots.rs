@@ -1,49 +1,50 @@
-//! Which snapshots this node has, when the next one is due, and how much log is kept below them.
+//! Tracks this node's snapshots, when the next snapshot is due, and how much log is retained below them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos};
+use quorate_journal::message::Base;
 use quorate_journal::pages::Root;
-use quorate_journal::parcel::Base;
 
 use super::OrderLimits;
-use crate::snapshot_files::Found;
+use crate::snapshot_files::SnapshotInfo;
 
-/// Bytes of log for each byte of the last snapshot, before the next one is due.
-const LOG_PER_SNAPSHOT: u64 = 6;
+/// The next snapshot is due when the log has grown by this multiple of the last snapshot's size.
+const LOG_TO_SNAPSHOT_RATIO: u64 = 6;
 
 #[derive(Debug)]
-pub struct Snapshots {
+pub struct SnapshotTracker {
     /// The sealed snapshot files, each with its length. For a root, that is the size of its checkpoint.
     files: BTreeMap<Index, (u64, Option<Arc<Root>>)>,
-    /// Snapshots that the state can be loaded from at the start; the next one to try is the last.
-    to_load: Vec<Found>,
-    /// Bytes that the log has taken, as the store counts them, and the same when each of the last snapshots was due.
+    /// Snapshots that the state can be loaded from at startup. The last element is tried first.
+    load_candidates: Vec<SnapshotInfo>,
+    /// The cumulative bytes of log, as counted by the store stage.
     log_bytes: u64,
-    due: VecDeque<(Index, u64)>,
-    /// Leader: a snapshot was proposed, and is neither done nor failed.
-    requested: bool,
-    /// The apply stage was asked for a checkpoint, and has not begun it yet.
-    is_asked: bool,
-    /// After a failure: the next one is not proposed before this time.
+    /// The index of each recent snapshot, and the value of `log_bytes` at that index.
+    log_positions: VecDeque<(Index, u64)>,
+    /// Leader only: a snapshot was proposed and has neither completed nor failed.
+    is_requested: bool,
+    /// A checkpoint was requested from the apply stage and has not started yet.
+    is_checkpoint_requested: bool,
+    /// The earliest time to propose the next snapshot, used to back off after a failure.
     not_before: Nanos,
-    /// Snapshots to remove, and log to recycle, once the superblock holds the new base. The oldest first.
-    rebased: VecDeque<(Base, Vec<Index>)>,
+    /// New bases that are not yet durable in the superblock, each with the snapshots that it makes obsolete. Oldest first.
+    pending_rebases: VecDeque<(Base, Vec<Index>)>,
 }
 
-impl Snapshots {
-    /// `files`: those that the state can be loaded from, the newest last. `log_bytes`: bytes of log above the last one.
-    pub fn new(files: Vec<Found>, log_bytes: u64) -> Snapshots {
-        Snapshots {
+impl SnapshotTracker {
+    /// `files` lists the loadable snapshots, oldest first. `log_bytes` is the size of the log above its base.
+    pub fn new(files: Vec<SnapshotInfo>, log_bytes: u64) -> SnapshotTracker {
+        SnapshotTracker {
             files: files.iter().map(|(base, length, root)| (base.index, (*length, root.clone()))).collect(),
-            to_load: files,
+            load_candidates: files,
             log_bytes,
-            due: VecDeque::new(),
-            requested: false,
-            is_asked: false,
+            log_positions: VecDeque::new(),
+            is_requested: false,
+            is_checkpoint_requested: false,
             not_before: Nanos(0),
-            rebased: VecDeque::new(),
+            pending_rebases: VecDeque::new(),
         }
     }
 
@@ -59,111 +60,116 @@ impl Snapshots {
         self.files.get(&index).cloned()
     }
 
-    /// 0: there is none.
+    /// The index of the newest snapshot, or 0 if there is none.
     pub fn newest(&self) -> Index {
         self.files.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
     pub fn is_requested(&self) -> bool {
-        self.requested
+        self.is_requested
     }
 
     /// Only one snapshot is proposed at a time, and none during a pause.
-    pub fn may_request(&self, now: Nanos) -> bool {
-        !self.requested && now >= self.not_before
+    pub fn can_request(&self, now: Nanos) -> bool {
+        !self.is_requested && now >= self.not_before
     }
 
     pub fn begin_request(&mut self) {
-        self.requested = true;
+        self.is_requested = true;
     }
 
     pub fn end_request(&mut self) {
-        self.requested = false;
+        self.is_requested = false;
     }
 
     pub fn pause_until(&mut self, until: Nanos) {
         self.not_before = until;
     }
 
-    pub fn next_to_load(&mut self) -> Option<Found> {
-        self.to_load.pop()
+    pub fn next_to_load(&mut self) -> Option<SnapshotInfo> {
+        self.load_candidates.pop()
     }
 
-    /// The state is loaded: no other snapshot is needed for that.
+    /// Discards the remaining candidates once the state is loaded.
     pub fn end_loading(&mut self) {
-        self.to_load.clear();
+        self.load_candidates.clear();
     }
 
-    /// Updates the bytes that the log has taken. A cut gives some of them back, which is ignored.
-    pub fn on_log(&mut self, taken: u64) {
-        self.log_bytes = self.log_bytes.max(taken);
+    /// Updates the cumulative size of the log. A decrease after a truncation is ignored.
+    pub fn on_log_growth(&mut self, log_bytes: u64) {
+        self.log_bytes = self.log_bytes.max(log_bytes);
     }
 
-    /// A snapshot or checkpoint is made at `index`. After a start, `above` bytes of log may already follow it.
-    pub fn on_due(&mut self, index: Index, above: u64) {
-        self.is_asked = false;
-        if self.due.back().is_none_or(|(last, _)| *last < index) {
-            self.due.push_back((index, self.log_bytes.saturating_sub(above)));
+    /// Records the start of a snapshot or checkpoint at `index`. During replay, `bytes_above` bytes of log may already follow it.
+    pub fn on_started(&mut self, index: Index, bytes_above: u64) {
+        self.is_checkpoint_requested = false;
+        if self.log_positions.back().is_none_or(|(last, _)| *last < index) {
+            self.log_positions.push_back((index, self.log_bytes.saturating_sub(bytes_above)));
         }
     }
 
-    /// The index above which the apply stage should make a checkpoint; `None` if it was asked already.
-    pub fn ask_once(&mut self) -> Option<Index> {
-        let last = self.due.back().map_or(Index(0), |(index, _)| *index);
-        (!std::mem::replace(&mut self.is_asked, true)).then_some(last.max(self.newest()))
+    /// Returns the index above which apply should write a checkpoint, or `None` if a request is already pending.
+    pub fn request_checkpoint_once(&mut self) -> Option<Index> {
+        let last = self.log_positions.back().map_or(Index(0), |(index, _)| *index);
+        (!std::mem::replace(&mut self.is_checkpoint_requested, true)).then_some(last.max(self.newest()))
     }
 
     /// Whether the log has grown enough since the last snapshot, so that another one adds only a fifth to what the disk writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
-        let last = self.files.last_key_value().map_or(0, |(_, (length, _))| *length);
-        let due = limits.snapshot_bytes.max(LOG_PER_SNAPSHOT * last).min(limits.snapshot_most);
-        self.log_bytes - self.due.back().map_or(0, |&(_, bytes)| bytes) > due
+        let last_size = self.files.last_key_value().map_or(0, |(_, (length, _))| *length);
+        let threshold =
+            limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
+        self.log_bytes - self.log_positions.back().map_or(0, |&(_, bytes)| bytes) > threshold
     }
 
-    /// Up to which snapshots the log may be removed: while members lag, and while a member fetches a snapshot.
-    pub fn floors(&mut self, limits: &OrderLimits) -> (Index, Index) {
-        while self.due.len() > 1 && self.log_bytes - self.due[0].1 > limits.hold_bytes {
-            self.due.pop_front();
+    /// The snapshot indexes up to which the log may be compacted (while a member lags, while a member fetches a snapshot).
+    pub fn compaction_floors(&mut self, limits: &OrderLimits) -> (Index, Index) {
+        while self.log_positions.len() > 1
+            && self.log_bytes - self.log_positions[0].1 > limits.transfer_retained_bytes
+        {
+            self.log_positions.pop_front();
         }
-        let within = |bytes: u64| {
-            let fits = |&&(_, at): &&(Index, u64)| self.log_bytes - at <= bytes;
-            let oldest = self.due.iter().find(fits).or(self.due.back());
+        let oldest_within = |bytes: u64| {
+            let fits = |&&(_, position): &&(Index, u64)| self.log_bytes - position <= bytes;
+            let oldest = self.log_positions.iter().find(fits).or(self.log_positions.back());
             oldest.map_or(Index(0), |&(index, _)| index)
         };
-        (within(limits.keep_bytes), within(limits.hold_bytes))
+        (oldest_within(limits.retained_bytes), oldest_within(limits.transfer_retained_bytes))
     }
 
-    /// `base` will be the log's base; the `old` snapshots are removed after that.
-    pub fn on_rebased(&mut self, base: Base, old: Vec<Index>) {
-        self.rebased.push_back((base, old));
+    /// Records a pending move of the log's base. The `obsolete` snapshots are removed once the new base is durable.
+    pub fn on_rebased(&mut self, base: Base, obsolete: Vec<Index>) {
+        self.pending_rebases.push_back((base, obsolete));
     }
 
     pub fn is_rebasing(&self) -> bool {
-        !self.rebased.is_empty()
+        !self.pending_rebases.is_empty()
     }
 
-    /// The superblock holds `base`. Returns the next change of base that this completes, and the snapshots to remove.
-    pub fn recycle(&mut self, base: Index) -> Option<(Base, Vec<Index>)> {
-        self.rebased.front().filter(|(new, _)| new.index <= base)?;
-        let (new, old) = self.rebased.pop_front()?;
-        old.iter().for_each(|index| self.remove(*index));
-        Some((new, old))
+    /// Called once `base` is durable in the superblock. Returns the oldest rebase that this completes, with the snapshots to
+    /// remove.
+    pub fn complete_rebase(&mut self, base: Index) -> Option<(Base, Vec<Index>)> {
+        self.pending_rebases.front().filter(|(new_base, _)| new_base.index <= base)?;
+        let (new_base, obsolete) = self.pending_rebases.pop_front()?;
+        obsolete.iter().for_each(|index| self.remove(*index));
+        Some((new_base, obsolete))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_journal::Room;
+    use quorate_journal::DiskSpace;
 
     use super::*;
 
-    /// Under the heaviest load, a log on 512 MB was full at times if less than half of it was free when a snapshot began.
+    /// Regression: at peak load, the log on a 512 MB disk sometimes filled up if less than half of it was free when a snapshot
+    /// began.
     #[test]
     fn a_small_log_is_half_free_when_a_snapshot_begins() {
-        for (bound, share) in [(512 << 20, 0.5), (2 << 30, 0.5), (1 << 40, 0.625)] {
-            let log = Room::of_new(bound).unwrap().params();
-            let most = OrderLimits::of(&log).snapshot_most as f64 / log.usable_bytes() as f64;
-            assert!((most - share).abs() < 0.01, "{bound}: {most}");
+        for (disk_limit, expected_ratio) in [(512 << 20, 0.5), (2 << 30, 0.5), (1 << 40, 0.625)] {
+            let log = DiskSpace::for_new_directory(disk_limit).unwrap().params();
+            let ratio = OrderLimits::from_params(&log).snapshot_bytes_max as f64 / log.usable_bytes() as f64;
+            assert!((ratio - expected_ratio).abs() < 0.01, "{disk_limit}: {ratio}");
         }
     }
 }

@@ -1,98 +1,99 @@
-//! Answers operators' requests from the admin door, and reports the status of this node.
+//! Handles operator requests from the admin port, and reports the status of this node.
 
 use quorate_base::Nanos;
-use quorate_journal::{Builder, flag};
-use quorate_replica::Progress;
+use quorate_journal::{BatchBuilder, flag};
+use quorate_replica::PlanProgress;
 
 use super::Order;
-use crate::parcel::{Answer, ApplyIn, Ask, Status};
+use crate::message::{AdminRequest, AdminResponse, ApplyIn, Status};
 
 /// A warning is logged if the disk takes this long for a batch.
-const SLOW_DISK: Nanos = Nanos(1_000_000_000);
+const SLOW_DISK_THRESHOLD: Nanos = Nanos(1_000_000_000);
 
 impl Order {
     pub fn status(&self, now: Nanos) -> Status {
         let log = self.replica.log();
         Status {
-            node: self.replica.me(),
+            node: self.replica.node_id(),
             cluster: self.replica.cluster(),
             leader: self.replica.leader(),
             epoch: self.replica.promised(),
             commit: self.replica.commit(),
             serving: self.announced.is_serving(),
-            founded: !log.config_of(self.replica.commit()).1.is_open(),
-            decided: self.replica.decided(),
-            applied: self.feed.applied(),
+            is_bootstrapped: !log.config_for(self.replica.commit()).1.has_unknown_incarnations(),
+            leader_commit: self.replica.leader_commit(),
+            applied: self.apply_feed.applied(),
             durable: self.replica.durable(),
-            last: log.last(),
+            last_index: log.last_index(),
             base: log.base().index,
             snapshot: self.snapshots.newest(),
             config: log.config().clone(),
             incarnation: self.replica.incarnation(),
             boot: self.replica.boot(),
             level: self.level.current(),
-            newest: self.replica.newest(),
-            unknown: log.unknown_count(),
-            impasse: self.replica.impasse().map(str::to_owned),
-            halted: self.halted.clone(),
+            max_level: self.replica.max_level(),
+            unknown_slots: log.unknown_count(),
+            election_deadlock: self.replica.election_deadlock().map(str::to_owned),
+            halt_reason: self.halt_reason.clone(),
             removed: self.replica.is_removed(),
-            room: self.room_status(),
-            checkpoint: self.volume().checkpoints.all().collect(),
-            damaged: self.volume().damage().places.clone(),
-            owes: self.replica.unwritten_bytes() as u64,
+            disk: self.disk_status(),
+            checkpoint_metrics: self.volume().checkpoints.all().collect(),
+            damaged_leaves: self.volume().damage().locations.clone(),
+            unwritten_bytes: self.replica.unwritten_bytes() as u64,
             disk_lag: self.timings.disk_lag(now).1,
-            counts: self.replica.counts,
+            replica_stats: self.replica.stats,
         }
     }
 
-    pub(super) fn take_admin(&mut self, now: Nanos, wall_ms: u64) {
-        while self.lanes.answers.room() > 0
-            && let Some((id, ask)) = self.lanes.asks.take()
+    pub(super) fn handle_admin_requests(&mut self, now: Nanos, wall_ms: u64) {
+        while self.channels.admin_responses.free_slots() > 0
+            && let Some((id, request)) = self.channels.admin_requests.try_recv()
         {
-            let answer = match ask {
-                Ask::Status => Answer::Status(Box::new(self.status(now))),
-                Ask::Traces(wanted) => Answer::Traces(self.timings.traces(&wanted)),
-                Ask::Transfer(to) => match to.or_else(|| self.replica.best_heir()) {
-                    Some(heir) => self.replica.transfer(now, heir).into(),
-                    None => Answer::Refused("no follower is ready to lead".into()),
+            let response = match request {
+                AdminRequest::Status => AdminResponse::Status(Box::new(self.status(now))),
+                AdminRequest::Traces(query) => AdminResponse::Traces(self.timings.traces(&query)),
+                AdminRequest::TransferLeadership(to) => match to.or_else(|| self.replica.best_transferee()) {
+                    Some(transferee) => self.replica.transfer_leadership(now, transferee).into(),
+                    None => AdminResponse::Rejected("no follower is ready to lead".into()),
                 },
-                Ask::Members(steps) => match self.replica.begin_plan(now, wall_ms, steps) {
-                    Ok(since) => {
-                        self.planned.push((id, since));
+                AdminRequest::ChangeMembers(steps) => match self.replica.begin_plan(now, wall_ms, steps) {
+                    Ok(plan_index) => {
+                        self.plan_waiters.push((id, plan_index));
                         continue;
                     }
-                    Err(refusal) => Answer::Refused(refusal.to_string()),
+                    Err(rejection) => AdminResponse::Rejected(rejection.to_string()),
                 },
-                Ask::Freeze(pickup) => {
-                    self.lanes.apply.0.post(ApplyIn::Freeze(pickup));
-                    Answer::Done
+                AdminRequest::Freeze(result_slot) => {
+                    self.channels.apply.0.send_or_queue(ApplyIn::Freeze(result_slot));
+                    AdminResponse::Done
                 }
-                Ask::Snapshot => match self.replica.propose(now, wall_ms, Builder::default(), flag::SNAPSHOT)
-                {
-                    Ok(index) => Answer::At(index),
-                    Err(refusal) => Answer::Refused(refusal.to_string()),
-                },
+                AdminRequest::Snapshot => {
+                    match self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT) {
+                        Ok(index) => AdminResponse::ProposedAt(index),
+                        Err(rejection) => AdminResponse::Rejected(rejection.to_string()),
+                    }
+                }
             };
-            self.lanes.answers.send((id, answer));
+            self.channels.admin_responses.send((id, response));
         }
     }
 
-    /// Answers the operators whose plans have ended.
-    pub(super) fn answer_planned(&mut self) {
-        let (replica, lanes) = (&self.replica, &mut self.lanes);
-        self.planned.retain(|&(id, since)| {
-            if lanes.answers.room() == 0 {
+    /// Responds to the admin requests whose membership plans have completed or been replaced.
+    pub(super) fn respond_to_plan_waiters(&mut self) {
+        let (replica, channels) = (&self.replica, &mut self.channels);
+        self.plan_waiters.retain(|&(id, plan_index)| {
+            if channels.admin_responses.free_slots() == 0 {
                 return true;
             }
-            let answer = match replica.plan_progress(since) {
-                Progress::New | Progress::Begun => return true,
-                Progress::Done => Answer::Done,
-                Progress::Replaced => Answer::Refused(
+            let response = match replica.plan_progress(plan_index) {
+                PlanProgress::New | PlanProgress::Started => return true,
+                PlanProgress::Done => AdminResponse::Done,
+                PlanProgress::Replaced => AdminResponse::Rejected(
                     "the plan was abandoned, or lost in a leader change; /status shows the current members"
                         .into(),
                 ),
             };
-            lanes.answers.send((id, answer));
+            channels.admin_responses.send((id, response));
             false
         });
     }
@@ -100,12 +101,12 @@ impl Order {
     /// Warns of a slow disk. No client waits for the disk of a follower, so the operator would not notice otherwise.
     pub(super) fn warn_of_slow_disk(&mut self, now: Nanos) {
         let (index, lag) = self.timings.disk_lag(now);
-        if lag >= SLOW_DISK
-            && let Some(more) = self.throttle.event(now, "disk", self.replica.me())
+        if lag >= SLOW_DISK_THRESHOLD
+            && let Some(suppressed) = self.log_throttle.record(now, "disk", self.replica.node_id())
         {
             tracing::warn!(
-                node = %self.replica.me(),
-                more,
+                node = %self.replica.node_id(),
+                suppressed,
                 "this disk lags: batch {index} has waited for {} ms, {} KiB wait in all. Check the device under the data \
                  directory",
                 lag.as_millis(),
@@ -115,20 +116,20 @@ impl Order {
     }
 
     /// Describes the work in progress.
-    pub fn doing(&self) -> String {
-        let (tickets, unasked) = self.reads.counts();
+    pub fn describe_progress(&self) -> String {
+        let (in_flight, unsent) = self.reads.counts();
         format!(
             "order: {:?}, {} parcels queued, {} tickets, {} reads without one, log full {}",
-            self.feed,
+            self.apply_feed,
             self.queue.len(),
-            tickets,
-            unasked,
-            self.space.is_log_full()
+            in_flight,
+            unsent,
+            self.disk_space.is_log_full()
         )
     }
 
-    /// Parcels of this node's clients that are not applied yet.
-    pub fn owes(&self) -> usize {
+    /// The number of local proposals that are not yet applied.
+    pub fn unapplied_count(&self) -> usize {
         self.unapplied.len()
     }
 }

@@ -1,86 +1,91 @@
 //! Measures how long batches take to commit, to reach the disk, and to be applied.
 
 use quorate_base::{Index, Nanos, NodeId};
-use quorate_journal::{Batch, BatchHead};
-use quorate_observe::{Published, Spans, Trace, Traces, Wanted};
+use quorate_journal::{Batch, BatchHeader};
+use quorate_observe::{LatencyTracker, SharedHistogram, Trace, TraceQuery, Traces};
 
 /// Records each event of a batch in both the histograms and the traces, so that the two agree.
 #[derive(Debug, Default)]
-pub struct Timings {
-    commit: Spans,
-    disk: Spans,
-    apply: Spans,
+pub struct BatchTimings {
+    commit: LatencyTracker,
+    disk: LatencyTracker,
+    apply: LatencyTracker,
     traces: Traces,
-    /// The end of the log at the start. A replay queues many batches at once, so their waits say nothing about the disk.
-    replayed: Index,
+    /// The last log index at startup. Replayed batches are not timed, because replay queues many at once and would skew the
+    /// latencies.
+    replay_end: Index,
 }
 
-impl Timings {
-    pub fn new(replayed: Index) -> Timings {
-        Timings { replayed, ..Timings::default() }
+impl BatchTimings {
+    pub fn new(replay_end: Index) -> BatchTimings {
+        BatchTimings { replay_end, ..BatchTimings::default() }
     }
 
-    pub fn on_appended(&mut self, now: Nanos, batch: &Batch, leads: bool) {
-        let &BatchHead { index, epoch, wall_ms, count, length, .. } = batch.head();
+    pub fn on_appended(&mut self, now: Nanos, batch: &Batch, is_leader: bool) {
+        let &BatchHeader { index, epoch, wall_ms, count, length, .. } = batch.header();
         let trace =
-            Trace { index, epoch, wall_ms, commands: count, bytes: length, leads, ..Trace::default() };
+            Trace { index, epoch, wall_ms, commands: count, bytes: length, is_leader, ..Trace::default() };
         self.disk.begin(index.0, now);
         self.traces.begin(now, trace);
     }
 
-    /// Follows `on_appended` on the leader. `waited` is the time that the oldest command spent in the queue.
-    pub fn on_proposed(&mut self, now: Nanos, index: Index, waited: Nanos) {
+    /// Follows `on_appended` on the leader. `queue_time` is the time that the oldest command spent in the queue.
+    pub fn on_proposed(&mut self, now: Nanos, index: Index, queue_time: Nanos) {
         self.commit.begin(index.0, now);
-        self.traces.on_waited(index, waited);
+        self.traces.set_queue_time(index, queue_time);
     }
 
-    pub fn on_durable(&mut self, now: Nanos, upto: Index) {
-        self.disk.end(upto.0, now);
-        self.traces.on_durable(now, upto);
+    pub fn on_durable(&mut self, now: Nanos, up_to: Index) {
+        self.disk.end(up_to.0, now);
+        self.traces.on_durable(now, up_to);
     }
 
-    pub fn on_follower(&mut self, now: Nanos, from: NodeId, durable: Index) {
-        self.traces.on_follower(now, from, durable);
+    pub fn on_follower_ack(&mut self, now: Nanos, from: NodeId, durable: Index) {
+        self.traces.on_follower_ack(now, from, durable);
     }
 
-    pub fn on_committed(&mut self, now: Nanos, upto: Index) {
-        self.commit.end(upto.0, now);
-        self.traces.on_decided(now, upto);
+    pub fn on_committed(&mut self, now: Nanos, up_to: Index) {
+        self.commit.end(up_to.0, now);
+        self.traces.on_committed(now, up_to);
     }
 
-    /// The batch was sent to the apply stage.
-    pub fn on_fed(&mut self, now: Nanos, index: Index) {
-        if index > self.replayed {
+    /// Starts timing the apply latency, unless the batch is being replayed.
+    pub fn on_sent_to_apply(&mut self, now: Nanos, index: Index) {
+        if index > self.replay_end {
             self.apply.begin(index.0, now);
         }
     }
 
-    pub fn on_applied(&mut self, now: Nanos, upto: Index) {
-        self.apply.end(upto.0, now);
-        self.traces.on_applied(now, upto);
+    pub fn on_applied(&mut self, now: Nanos, up_to: Index) {
+        self.apply.end(up_to.0, now);
+        self.traces.on_applied(now, up_to);
     }
 
     /// Discards the measurements of pending proposals, which may never commit.
     pub fn on_leader_change(&mut self) {
-        self.commit.forget();
+        self.commit.clear();
     }
 
     /// Publishes the histograms that are due. Returns when to call again.
     pub fn publish(&mut self, now: Nanos) -> Option<Nanos> {
-        [&mut self.commit, &mut self.disk, &mut self.apply].map(|spans| spans.publish(now)).into_iter().min()
+        [&mut self.commit, &mut self.disk, &mut self.apply]
+            .map(|tracker| tracker.publish(now))
+            .into_iter()
+            .min()
     }
 
-    pub fn latencies(&self) -> [(&'static str, Published); 3] {
-        let Timings { commit, disk, apply, .. } = self;
-        [("commit", commit), ("disk", disk), ("apply", apply)].map(|(name, spans)| (name, spans.published()))
+    pub fn latencies(&self) -> [(&'static str, SharedHistogram); 3] {
+        let BatchTimings { commit, disk, apply, .. } = self;
+        [("commit", commit), ("disk", disk), ("apply", apply)]
+            .map(|(name, tracker)| (name, tracker.published()))
     }
 
-    pub fn traces(&self, wanted: &Wanted) -> Vec<Trace> {
-        self.traces.show(wanted)
+    pub fn traces(&self, query: &TraceQuery) -> Vec<Trace> {
+        self.traces.query(query)
     }
 
     /// The first batch that is not on this node's disk yet, and how long it has waited.
     pub fn disk_lag(&self, now: Nanos) -> (u64, Nanos) {
-        self.disk.oldest().map_or((0, Nanos(0)), |(index, since)| (index, now.since(since)))
+        self.disk.oldest().map_or((0, Nanos(0)), |(index, started_at)| (index, now.since(started_at)))
     }
 }

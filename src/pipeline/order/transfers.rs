@@ -1,105 +1,126 @@
-//! Passes on what peers, the apply stage and the store say about differences and damaged leaves.
+//! Routes messages about checkpoint deltas and damaged leaves between the peers, the apply stage and the store stage.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Index, Nanos, NodeId};
+use quorate_journal::message::{Base, StoreIn};
 use quorate_journal::pages::Root;
-use quorate_journal::parcel::{Base, StoreIn};
-use quorate_replica::{Msg, PART};
+use quorate_replica::{Msg, PART_BYTES};
 
 use super::Order;
-use crate::parcel::{ApplyIn, Received};
+use crate::message::{ApplyIn, ReceiveEvent};
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    /// Counts the attempts to receive a difference. Apply's messages about an earlier one are dropped.
-    life: u32,
-    /// The index of the checkpoint that the current attempt makes.
+    /// The id of the current attempt to receive a delta. Apply's messages about earlier attempts are dropped.
+    attempt: u32,
+    /// The index of the checkpoint being received.
     receiving: Option<Index>,
     /// The root that the store has just sealed.
-    pub sealed: Option<Arc<Root>>,
+    pub sealed_root: Option<Arc<Root>>,
 }
 
 impl Order {
-    /// A peer asks for bytes of a snapshot file, or says that it is still loading. It may continue whichever node leads by now.
-    pub(super) fn on_want(&mut self, now: Nanos, from: NodeId, index: Index, offset: u64) {
-        self.replica.on_want(now, from, index);
+    /// Handles a peer's request for part of a snapshot file, or its notice that it is still loading. Transfers survive leader
+    /// changes.
+    pub(super) fn on_snapshot_request(&mut self, now: Nanos, from: NodeId, index: Index, offset: u64) {
+        self.replica.on_fetch_progress(now, from, index);
         if let Some((length, None)) = self.snapshots.file(index).filter(|(length, _)| offset < *length) {
-            let (ticket, len) = (u64::from(from.0), PART.min((length - offset) as usize));
-            self.lanes.store.0.post(StoreIn::SnapshotRead { ticket, index, offset, len });
+            let (request_id, len) = (u64::from(from.0), PART_BYTES.min((length - offset) as usize));
+            self.channels.store.0.send_or_queue(StoreIn::SnapshotRead { request_id, index, offset, len });
         }
     }
 
-    /// The same for a part of a difference.
-    pub(super) fn on_pull(&mut self, now: Nanos, from: NodeId, (index, since): (Index, Index), offset: u64) {
-        self.replica.on_want(now, from, index);
+    /// Handles a peer's request for part of a checkpoint delta.
+    pub(super) fn on_delta_request(
+        &mut self,
+        now: Nanos,
+        from: NodeId,
+        (index, since): (Index, Index),
+        offset: u64,
+    ) {
+        self.replica.on_fetch_progress(now, from, index);
         if let Some((_, Some(root))) = self.snapshots.file(index) {
-            self.lanes.apply.0.post(ApplyIn::Give { to: from, root, since, part: offset / PART as u64 });
+            self.channels.apply.0.send_or_queue(ApplyIn::SendDeltaPart {
+                to: from,
+                root,
+                since,
+                part: offset / PART_BYTES as u64,
+            });
         }
     }
 
     pub(super) fn begin_receiving(&mut self, base: Base) {
-        (self.transfers.life, self.transfers.receiving) = (self.transfers.life + 1, Some(base.index));
-        self.lanes.apply.0.post(ApplyIn::Receive(Some((self.transfers.life, base))));
+        (self.transfers.attempt, self.transfers.receiving) = (self.transfers.attempt + 1, Some(base.index));
+        self.channels.apply.0.send_or_queue(ApplyIn::ReceiveDelta(Some((self.transfers.attempt, base))));
     }
 
     pub(super) fn end_receiving(&mut self, index: Index) {
         if self.transfers.receiving.take_if(|receiving| *receiving == index).is_some() {
-            self.lanes.apply.0.post(ApplyIn::Receive(None));
+            self.channels.apply.0.send_or_queue(ApplyIn::ReceiveDelta(None));
         }
     }
 
-    pub(super) fn on_receiving(&mut self, now: Nanos, life: u32, news: Received) {
-        let Some(index) = self.transfers.receiving.filter(|_| life == self.transfers.life) else { return };
-        match news {
-            Received::Since(since) => self.replica.on_receiving(now, since),
-            Received::Taken => self.replica.on_part_written(index),
-            Received::Failed => _ = self.replica.on_fetched_snapshot(now, index, false),
-            Received::Store(work) => {
-                if let StoreIn::CheckpointRoot { .. } = work {
-                    self.replica.on_received();
+    pub(super) fn on_receive_event(&mut self, now: Nanos, attempt: u32, event: ReceiveEvent) {
+        let Some(index) = self.transfers.receiving.filter(|_| attempt == self.transfers.attempt) else {
+            return;
+        };
+        match event {
+            ReceiveEvent::NeedsChangesSince(since) => self.replica.on_ready_for_delta(now, since),
+            ReceiveEvent::PartConsumed => self.replica.on_part_written(index),
+            ReceiveEvent::Failed => _ = self.replica.on_fetched_snapshot(now, index, false),
+            ReceiveEvent::Store(request) => {
+                if let StoreIn::CheckpointRoot { .. } = request {
+                    self.replica.on_delta_received();
                 }
-                self.lanes.store.0.post(work);
+                self.channels.store.0.send_or_queue(request);
             }
         }
-        self.carry_out(now);
+        self.execute_effects(now);
     }
 
-    /// The store has sealed a snapshot file or a root, or has given up.
+    /// Called when the store stage has sealed a snapshot file or a checkpoint root, or has failed to.
     pub(super) fn on_sealed(&mut self, now: Nanos, index: Index, verified: bool) {
         let is_fetched = self.replica.on_fetched_snapshot(now, index, verified);
-        self.carry_out(now);
-        // A failure may also be that of the conversion of a fetched snapshot.
+        self.execute_effects(now);
+        // Always report a failure to apply, because it may come from apply's conversion of a fetched snapshot.
         if !is_fetched || !verified {
-            self.lanes.apply.0.post(ApplyIn::SnapshotSealed {
+            self.channels.apply.0.send_or_queue(ApplyIn::SnapshotSealed {
                 index,
                 verified,
-                root: self.transfers.sealed.clone(),
+                root: self.transfers.sealed_root.clone(),
             });
         }
-        self.transfers.sealed = None;
+        self.transfers.sealed_root = None;
     }
 
-    pub(super) fn on_rooted(&mut self, now: Nanos, root: Arc<Root>) {
-        let index = self.transfers.sealed.insert(root).index;
+    pub(super) fn on_root_written(&mut self, now: Nanos, root: Arc<Root>) {
+        let index = self.transfers.sealed_root.insert(root).index;
         if planted::is(Bug::ReceivedBeforeDurable) && self.transfers.receiving == Some(index) {
             self.on_sealed(now, index, true);
         }
     }
 
-    /// A blocked reader cannot wake the apply stage. This stage has a turn with every heartbeat.
-    pub(super) fn pass_on_damage(&mut self) {
-        let volume = &self.space.volume;
-        if volume.has_reports.load(Ordering::Relaxed) && volume.has_reports.swap(false, Ordering::Acquire) {
-            self.lanes.apply.0.post(ApplyIn::Damaged(std::mem::take(&mut volume.damage().reported)));
+    /// Relays damage reports from blocked readers, which cannot wake the apply stage. This stage runs at least once per
+    /// heartbeat.
+    pub(super) fn forward_damage_reports(&mut self) {
+        let volume = &self.disk_space.volume;
+        if volume.has_damage_reports.load(Ordering::Relaxed)
+            && volume.has_damage_reports.swap(false, Ordering::Acquire)
+        {
+            self.channels
+                .apply
+                .0
+                .send_or_queue(ApplyIn::LeavesDamaged(std::mem::take(&mut volume.damage().reported)));
         }
     }
 
-    pub(super) fn send_to_others(&mut self, msg: &Msg) {
-        let me = self.replica.me();
-        let others = self.replica.config().members().iter().map(|member| member.id).filter(|&id| id != me);
-        self.outbox.extend(others.map(|id| (id, msg.clone())));
+    pub(super) fn broadcast(&mut self, msg: &Msg) {
+        let node_id = self.replica.node_id();
+        let peers =
+            self.replica.config().members().iter().map(|member| member.id).filter(|&id| id != node_id);
+        self.outbox.extend(peers.map(|id| (id, msg.clone())));
     }
 }

@@ -7,7 +7,7 @@ counters!(
     PeerCounters {
         /// Links to other nodes that are up.
         links_up: Gauge,
-        /// Links to other nodes that there should be.
+        /// Links to other nodes, whether up or down.
         links: Gauge,
         /// Times that a link was lost.
         links_lost: Total,

@@ -1,11 +1,11 @@
-//! The connection that this node dials to another one, and the output that waits for it.
+//! The outbound connection to a peer, and its queued output.
 
 use std::net::{IpAddr, SocketAddr};
 
 use quorate_base::{ConnId, Nanos, host_of};
 use quorate_replica::{Hello, Msg};
 
-use super::REDIAL;
+use super::REDIAL_DELAY;
 
 /// The connection that this node dials, and on which it sends.
 #[derive(Debug)]
@@ -18,15 +18,15 @@ pub struct Link {
     pub outbox: Vec<u8>,
     pub in_flight: bool,
     /// The buffer that is not in flight.
-    pub spare: Vec<u8>,
-    pub pause: Nanos,
-    /// A link to a caller that this node's configuration does not name. It exists while that node is connected. Without it, a
-    /// node that has missed a change of members could not answer the new ones, and would never learn of them.
-    pub guest: bool,
+    pub spare_buffer: Vec<u8>,
+    pub backoff: Nanos,
+    /// The peer has connected to this node but is not in its configuration. The link exists while that peer is connected. Without
+    /// it, a node that missed a membership change could not respond to the new members and would never learn of them.
+    pub is_non_member: bool,
     /// This node's address has been sent to the other node.
-    pub told: bool,
-    /// Until the other node has proved itself: the hello that it was sent, and what has arrived of its proof.
-    pub greeting: Option<(Hello, Vec<u8>)>,
+    pub has_sent_address: bool,
+    /// During authentication, the hello that was sent and the part of the peer's challenge received so far.
+    pub handshake: Option<(Hello, Vec<u8>)>,
 }
 
 impl Link {
@@ -37,11 +37,11 @@ impl Link {
             number: 0,
             outbox: Vec::new(),
             in_flight: false,
-            spare: Vec::new(),
-            pause: REDIAL,
-            guest: false,
-            told: false,
-            greeting: None,
+            spare_buffer: Vec::new(),
+            backoff: REDIAL_DELAY,
+            is_non_member: false,
+            has_sent_address: false,
+            handshake: None,
         }
     }
 
@@ -69,16 +69,16 @@ pub enum LinkState {
     Down {
         dial_at: Nanos,
     },
-    /// Dials with these tokens are in progress; at `next` another one is started.
+    /// Dials with tokens in this range are in progress. Another dial starts at `redial_at`.
     Dialling {
-        first: u64,
-        last: u64,
-        next: Nanos,
+        first_token: u64,
+        last_token: u64,
+        redial_at: Nanos,
     },
     /// The hello was sent, and the other node has to send its proof.
-    Greeted {
+    Authenticating {
         conn: ConnId,
-        until: Nanos,
+        deadline: Nanos,
     },
     Up(ConnId),
 }
@@ -86,7 +86,7 @@ pub enum LinkState {
 impl LinkState {
     pub fn conn(self) -> Option<ConnId> {
         match self {
-            LinkState::Up(conn) | LinkState::Greeted { conn, .. } => Some(conn),
+            LinkState::Up(conn) | LinkState::Authenticating { conn, .. } => Some(conn),
             _ => None,
         }
     }

@@ -2,72 +2,83 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use quorate_base::ports::{Names, Net};
+use quorate_base::ports::{NameResolver, Net};
 use quorate_base::{Identity, Nanos, NodeId};
 
-use super::{Link, PeerOut, Peers, calls};
+use super::{Link, PeerOut, Peers, has_inbound_from};
 
-/// Resolves an address of the configuration, if it is known.
-pub fn find(names: Option<&dyn Names>, address: &str) -> Option<SocketAddr> {
-    address.parse().ok().or_else(|| names?.find(address))
+/// Resolves a member's address. Returns `None` for a host name that is not resolved yet.
+pub fn resolve(resolver: Option<&dyn NameResolver>, address: &str) -> Option<SocketAddr> {
+    address.parse().ok().or_else(|| resolver?.resolve(address))
 }
 
-/// A node whose address is a host name announces only its port: its IP address is the one from which it connects.
-pub fn reached_at(announced: SocketAddr, from: Option<IpAddr>) -> SocketAddr {
-    let ip = from.filter(|_| announced.ip().is_unspecified()).unwrap_or(announced.ip());
+/// Substitutes the connection's source IP for an unspecified one. A node whose address is a host name announces only its port.
+pub fn effective_address(announced: SocketAddr, remote_ip: Option<IpAddr>) -> SocketAddr {
+    let ip = remote_ip.filter(|_| announced.ip().is_unspecified()).unwrap_or(announced.ip());
     SocketAddr::new(ip, announced.port())
 }
 
 impl Peers {
-    /// From now on members' addresses may be host names.
-    pub fn find_by(&mut self, names: Box<dyn Names>) {
-        self.names = Some(names);
+    /// Enables host names in member addresses.
+    pub fn set_resolver(&mut self, resolver: Box<dyn NameResolver>) {
+        self.resolver = Some(resolver);
     }
 
-    /// From now on a certificate is valid for the member whose host it names.
-    pub fn know_by_host(&mut self) {
-        self.by_host = true;
+    /// Makes certificates identify members by host instead of by node id.
+    pub fn enable_host_verification(&mut self) {
+        self.verifies_by_host = true;
     }
 
-    /// Whether a certificate is valid for node `id`, which connects from `from`. Unencrypted connections have none and are
+    /// Whether a certificate is valid for node `id`, which connects from `remote_ip`. Unencrypted connections have none and are
     /// accepted here: the secret, if there is one, is checked afterwards.
-    pub(super) fn speaks_for(&self, by: Option<&Identity>, id: NodeId, from: Option<IpAddr>) -> bool {
-        let Some(by) = by else { return true };
-        if !self.by_host {
-            return by.nodes.contains(&id);
+    pub(super) fn is_certificate_valid_for(
+        &self,
+        identity: Option<&Identity>,
+        id: NodeId,
+        remote_ip: Option<IpAddr>,
+    ) -> bool {
+        let Some(identity) = identity else { return true };
+        if !self.verifies_by_host {
+            return identity.nodes.contains(&id);
         }
         match self.links.get(&id) {
-            Some(link) => by.is_of(link.host()),
-            // No configuration of this node names it yet.
-            None => from.is_some_and(|ip| by.is_of(&ip.to_string())),
+            Some(link) => identity.matches_host(link.host()),
+            // The peer is not in this node's configuration yet.
+            None => remote_ip.is_some_and(|ip| identity.matches_host(&ip.to_string())),
         }
     }
 
-    pub(super) fn meet(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
-        let named = |id: &NodeId| members.iter().find(|member| member.0 == *id).map(|member| &member.1);
-        let mut gone = Vec::new();
+    pub(super) fn update_links(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
+        let address_of = |id: &NodeId| members.iter().find(|member| member.0 == *id).map(|member| &member.1);
+        let mut removed = Vec::new();
         for (id, link) in &mut self.links {
-            match named(id) {
-                Some(address) if *address == link.address => link.guest = false,
-                None if link.guest => {}
-                // A node that this log no longer names may be ahead of the log: the link stays while that node is connected.
-                None if calls(&self.inlets, *id) => link.guest = true,
-                _ => gone.push(*id),
+            match address_of(id) {
+                Some(address) if *address == link.address => link.is_non_member = false,
+                None if link.is_non_member => {}
+                // A peer that is missing from the local configuration may have a newer log. Keep the link while that peer is
+                // connected.
+                None if has_inbound_from(&self.inbounds, *id) => link.is_non_member = true,
+                _ => removed.push(*id),
             }
         }
         // Links that were dialled before this node knew its own address are dialled again with the address, so that the other
         // node can respond even if its configuration does not list this node.
-        let named_here = self.address.is_some();
+        let has_local_address = self.address.is_some();
         let mut redialled = Vec::new();
-        for (id, link) in self.links.iter_mut().filter(|(_, link)| named_here && !link.told) {
+        for (id, link) in
+            self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address)
+        {
             if let Some(conn) = link.state.conn() {
                 net.close(conn);
-                *link = Link { guest: link.guest, ..Link::new(std::mem::take(&mut link.address), now) };
+                *link = Link {
+                    is_non_member: link.is_non_member,
+                    ..Link::new(std::mem::take(&mut link.address), now)
+                };
                 redialled.push(*id);
             }
         }
         redialled.into_iter().for_each(|id| self.notify_order(PeerOut::Down { id, refused: false }));
-        for id in gone {
+        for id in removed {
             if let Some(conn) = self.links.remove(&id).and_then(|link| link.state.conn()) {
                 net.close(conn);
                 self.notify_order(PeerOut::Down { id, refused: false });

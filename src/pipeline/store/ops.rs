@@ -1,5 +1,5 @@
-//! The store's disk operations in flight. A token names a slot and the slot's use, so a stale completion of an earlier use finds
-//! nothing.
+//! Tracks the store's in-flight disk operations. A token consists of a slot (low 32 bits) and that slot's generation (high 32
+//! bits), so a stale completion matches no operation.
 
 use std::ops::Range;
 
@@ -12,51 +12,51 @@ use super::snapshots::Step;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A write of a batch: its body, its frame, or the state frame that opens a segment. The fence distinguishes the batch from
-    /// one of the same index after a cut.
+    /// A write of a batch's body or frame, or of the state frame that opens a segment. `fence` distinguishes batches with the
+    /// same index before and after a truncation.
     Append {
         fence: u32,
         index: Index,
     },
-    /// The watermark, which follows the acknowledgements.
-    State(Index),
-    Super,
+    /// A state frame that records the log as durable up to this index.
+    Watermark(Index),
+    Superblock,
     Repair(Index),
-    Create,
+    CreateSegment,
     Fetch(u64),
-    /// The index of the file, the attempt to write it, and the step.
+    /// An operation on a snapshot file, as (snapshot index, attempt id, step).
     Snapshot(Index, u32, Step),
     Pages(pages::Step),
 }
 
 #[derive(Debug, Default)]
-pub struct Ops {
+pub struct DiskOps {
     slots: Vec<(u32, Option<Op>)>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
 }
 
-impl Ops {
+impl DiskOps {
     pub fn is_empty(&self) -> bool {
-        self.slots.len() == self.free.len()
+        self.slots.len() == self.free_slots.len()
     }
 
     /// Describes the work in progress.
-    pub fn doing(&self) -> String {
+    pub fn describe(&self) -> String {
         format!("under way {:?}", self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>())
     }
 
-    /// Ends an operation. `None` for a token that is not in use: a stale completion.
+    /// Removes a completed operation. Returns `None` for a stale token.
     pub fn take(&mut self, token: u64) -> Option<Op> {
-        let (slot, used) = (token as u32, (token >> 32) as u32);
-        let entry = self.slots.get_mut(slot as usize).filter(|entry| entry.0 == used)?;
+        let (slot, generation) = (token as u32, (token >> 32) as u32);
+        let entry = self.slots.get_mut(slot as usize).filter(|entry| entry.0 == generation)?;
         let op = entry.1.take()?;
         entry.0 = entry.0.wrapping_add(1);
-        self.free.push(slot);
+        self.free_slots.push(slot);
         Some(op)
     }
 
-    fn token(&mut self, op: Op) -> u64 {
-        let slot = self.free.pop().unwrap_or_else(|| {
+    fn allocate_token(&mut self, op: Op) -> u64 {
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push((0, None));
             self.slots.len() as u32 - 1
         });
@@ -66,7 +66,7 @@ impl Ops {
     }
 
     pub fn write(&mut self, op: Op, write: Write, disk: &mut impl Disk) {
-        let token = self.token(op);
+        let token = self.allocate_token(op);
         disk.write(token, write.file, write.offset, write.block);
     }
 
@@ -75,53 +75,53 @@ impl Ops {
     }
 
     pub fn read(&mut self, op: Op, file: File, offset: u64, len: usize, disk: &mut impl Disk) {
-        let token = self.token(op);
+        let token = self.allocate_token(op);
         disk.read(token, file, offset, len);
     }
 
     pub fn create(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
-        let token = self.token(op);
+        let token = self.allocate_token(op);
         disk.create(token, file, len);
     }
 
-    pub fn end(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
-        let token = self.token(op);
-        disk.end(token, file, len);
+    pub fn truncate(&mut self, op: Op, file: File, len: u64, disk: &mut impl Disk) {
+        let token = self.allocate_token(op);
+        disk.truncate(token, file, len);
     }
 
-    pub fn release(&mut self, op: Op, file: File, ranges: Vec<Range<u64>>, disk: &mut impl Disk) {
-        let token = self.token(op);
-        disk.release(token, file, ranges);
+    pub fn punch_holes(&mut self, op: Op, file: File, ranges: Vec<Range<u64>>, disk: &mut impl Disk) {
+        let token = self.allocate_token(op);
+        disk.punch_holes(token, file, ranges);
     }
 
     pub fn remove(&mut self, op: Op, file: File, disk: &mut impl Disk) {
-        let token = self.token(op);
+        let token = self.allocate_token(op);
         disk.remove(token, file);
     }
 
-    fn any(&self, test: impl Fn(Op) -> bool) -> bool {
-        self.slots.iter().any(|entry| entry.1.is_some_and(&test))
+    fn any(&self, predicate: impl Fn(Op) -> bool) -> bool {
+        self.slots.iter().any(|entry| entry.1.is_some_and(&predicate))
     }
 
-    /// Whether there are writes into segments that a cut may free.
-    pub fn touch_log(&self) -> bool {
-        self.any(|op| matches!(op, Op::Append { .. } | Op::State(_) | Op::Repair(_)))
+    /// Whether any in-flight write targets a segment that a truncation could free.
+    pub fn has_log_writes(&self) -> bool {
+        self.any(|op| matches!(op, Op::Append { .. } | Op::Watermark(_) | Op::Repair(_)))
     }
 
     /// Whether there are writes that may go to segments other than the last.
-    pub fn touch_old_segments(&self) -> bool {
-        self.any(|op| matches!(op, Op::State(_) | Op::Repair(_)))
+    pub fn has_old_segment_writes(&self) -> bool {
+        self.any(|op| matches!(op, Op::Watermark(_) | Op::Repair(_)))
     }
 
-    pub fn touch_repairs(&self) -> bool {
+    pub fn has_repairs(&self) -> bool {
         self.any(|op| matches!(op, Op::Repair(_)))
     }
 
-    pub fn touch_state(&self) -> bool {
-        self.any(|op| matches!(op, Op::State(_)))
+    pub fn has_watermark_write(&self) -> bool {
+        self.any(|op| matches!(op, Op::Watermark(_)))
     }
 
-    pub fn repairing(&self, index: Index) -> bool {
+    pub fn is_repairing(&self, index: Index) -> bool {
         self.any(|op| op == Op::Repair(index))
     }
 }

@@ -1,11 +1,11 @@
-//! Reads batches back for members that lag, and for apply. Every batch is checked against its head in the table. One that fails
-//! twice is damaged, and from then on unknown: it is not served, and waits for an intact copy.
+//! Reads batches from the log for lagging members and for apply. Every batch is verified against its header in memory. A batch
+//! that fails twice becomes an unknown slot, which is not served until an intact copy is found.
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index, PAGE};
-use quorate_journal::parcel::StoreOut;
-use quorate_journal::{Batch, BatchHead};
+use quorate_journal::message::StoreOut;
+use quorate_journal::{Batch, BatchHeader};
 
 use super::Store;
 use super::ops::Op;
@@ -13,57 +13,66 @@ use super::ops::Op;
 /// Adjacent batches are read together, up to this size.
 const READ_MAX: usize = 1 << 20;
 
-/// A fetch, done in runs: adjacent batches are read at once.
+/// A fetch in progress. Each run of adjacent batches takes one disk read.
 #[derive(Debug)]
 pub struct Fetch {
-    /// Its own number: several fetches with the same ticket may be in flight.
+    /// A unique id, because several fetches with the same `request_id` may be in flight.
     id: u64,
-    ticket: u64,
-    next: Index,
-    left: usize,
+    request_id: u64,
+    next_index: Index,
+    remaining_bytes: usize,
     batches: Vec<Batch>,
-    /// Heads of the run being read.
-    run: Vec<BatchHead>,
+    /// The expected headers of the run being read.
+    run_headers: Vec<BatchHeader>,
     /// The run is being read for the second time.
-    again: bool,
+    is_retry: bool,
 }
 
 impl Store {
-    pub(super) fn fetches(&self) -> usize {
-        self.reads.len()
+    pub(super) fn fetch_count(&self) -> usize {
+        self.fetches.len()
     }
 
-    pub(super) fn fetch(&mut self, ticket: u64, from: Index, bytes: usize, disk: &mut impl Disk) {
-        self.next_fetch += 1;
-        let (id, batches, run) = (self.next_fetch, Vec::new(), Vec::new());
-        self.reads.push(Fetch { id, ticket, next: from, left: bytes, batches, run, again: false });
-        self.read_run(self.reads.len() - 1, READ_MAX, disk);
+    pub(super) fn fetch(&mut self, request_id: u64, from: Index, max_bytes: usize, disk: &mut impl Disk) {
+        self.next_fetch_id += 1;
+        let (id, batches, run_headers) = (self.next_fetch_id, Vec::new(), Vec::new());
+        self.fetches.push(Fetch {
+            id,
+            request_id,
+            next_index: from,
+            remaining_bytes: max_bytes,
+            batches,
+            run_headers,
+            is_retry: false,
+        });
+        self.read_run(self.fetches.len() - 1, READ_MAX, disk);
     }
 
-    /// Asks for the next run, or answers if there is none.
-    fn read_run(&mut self, nth: usize, most: usize, disk: &mut impl Disk) {
-        let fetch = &mut self.reads[nth];
-        fetch.run.clear();
+    /// Starts reading the next run, or completes the fetch if there is none.
+    fn read_run(&mut self, position: usize, max_bytes: usize, disk: &mut impl Disk) {
+        let fetch = &mut self.fetches[position];
+        fetch.run_headers.clear();
         let mut start = None;
         let mut total = 0;
-        while total < fetch.left.min(most) {
-            let index = Index(fetch.next.0 + fetch.run.len() as u64);
+        while total < fetch.remaining_bytes.min(max_bytes) {
+            let index = Index(fetch.next_index.0 + fetch.run_headers.len() as u64);
             // Batches in flight cannot be read back yet. A damaged batch is tried again if a fetch begins with it.
-            let lies = self.log.lies(index).or_else(|| {
-                let again = index == fetch.next && fetch.batches.is_empty() && fetch.run.is_empty();
-                self.log.lay(index).filter(|_| again && !self.repairs.contains_key(&index))
+            let location = self.log.locate_present(index).or_else(|| {
+                let is_retry =
+                    index == fetch.next_index && fetch.batches.is_empty() && fetch.run_headers.is_empty();
+                self.log.locate(index).filter(|_| is_retry && !self.repairs.contains_key(&index))
             });
-            let Some((head, file, page)) = lies.filter(|_| index <= self.written) else {
+            let Some((header, file, page)) = location.filter(|_| index <= self.written_index) else {
                 break;
             };
             let (run_file, run_page) = *start.get_or_insert((file, page));
-            let padded = (head.length as usize).next_multiple_of(PAGE);
-            let adjoins = file == run_file && page as usize == run_page as usize + total / PAGE;
-            if !adjoins || (total > 0 && total + padded > most) {
+            let padded_len = (header.length as usize).next_multiple_of(PAGE);
+            let is_adjacent = file == run_file && page as usize == run_page as usize + total / PAGE;
+            if !is_adjacent || (total > 0 && total + padded_len > max_bytes) {
                 break;
             }
-            fetch.run.push(head);
-            total += padded;
+            fetch.run_headers.push(header);
+            total += padded_len;
         }
         match start {
             Some((file, page)) => {
@@ -71,57 +80,59 @@ impl Store {
                 self.ops.read(op, File::Segment(file), offset, total, disk);
             }
             None => {
-                let damaged = Some(fetch.next).filter(|index| self.unknown.contains(index));
-                self.answer(nth, damaged);
+                let damaged = Some(fetch.next_index).filter(|index| self.unknown_slots.contains(index));
+                self.finish_fetch(position, damaged);
             }
         }
     }
 
     pub(super) fn on_fetched(&mut self, id: u64, block: Option<Block>, disk: &mut impl Disk) {
-        let Some(nth) = self.reads.iter().position(|fetch| fetch.id == id) else { return };
-        let mut at = 0;
-        let run = std::mem::take(&mut self.reads[nth].run);
-        for head in &run {
-            let length = head.length as usize;
-            let bytes = block.as_ref().and_then(|block| block.get(at..at + length));
-            let batch = bytes.and_then(|bytes| Batch::open(Block::copy_of(bytes)).ok());
-            // The batch may have been cut or recycled since: then the fetch ends here, and nothing is damaged.
-            let still = self.log.slot(head.index).is_some_and(|slot| slot.head.as_ref() == Some(head));
-            let again = &mut self.reads[nth].again;
-            match batch.filter(|batch| batch.head() == head || planted::is(Bug::SkipPositionCheck)) {
-                _ if !still => return self.answer(nth, None),
+        let Some(position) = self.fetches.iter().position(|fetch| fetch.id == id) else { return };
+        let mut offset = 0;
+        let run_headers = std::mem::take(&mut self.fetches[position].run_headers);
+        for header in &run_headers {
+            let length = header.length as usize;
+            let bytes = block.as_ref().and_then(|block| block.get(offset..offset + length));
+            let batch = bytes.and_then(|bytes| Batch::from_block(Block::from_slice(bytes)).ok());
+            // The batch may have been truncated or recycled during the read. The fetch then ends without reporting damage.
+            let is_in_log =
+                self.log.slot(header.index).is_some_and(|slot| slot.header.as_ref() == Some(header));
+            let is_retry = &mut self.fetches[position].is_retry;
+            match batch.filter(|batch| batch.header() == header || planted::is(Bug::SkipPositionCheck)) {
+                _ if !is_in_log => return self.finish_fetch(position, None),
                 Some(batch) => {
-                    if !self.repairs.contains_key(&head.index) && self.unknown.remove(&head.index) {
-                        self.log.set_present(head.index);
-                        self.raise_durable();
+                    if !self.repairs.contains_key(&header.index) && self.unknown_slots.remove(&header.index) {
+                        self.log.set_present(header.index);
+                        self.advance_durable();
                     }
-                    let fetch = &mut self.reads[nth];
+                    let fetch = &mut self.fetches[position];
                     fetch.batches.push(batch);
-                    fetch.next = head.index.next();
-                    fetch.left = fetch.left.saturating_sub(length.next_multiple_of(PAGE));
-                    fetch.again = false;
+                    fetch.next_index = header.index.next();
+                    fetch.remaining_bytes =
+                        fetch.remaining_bytes.saturating_sub(length.next_multiple_of(PAGE));
+                    fetch.is_retry = false;
                 }
-                // Try again with this batch alone: the fault may have been in the reading, or in a neighbour.
-                None if !*again => {
-                    *again = true;
-                    return self.read_run(nth, 1, disk);
+                // Retry this batch alone, because the error may be transient or belong to a neighbouring batch.
+                None if !*is_retry => {
+                    *is_retry = true;
+                    return self.read_run(position, 1, disk);
                 }
                 None => {
-                    self.unknown.insert(head.index);
-                    self.log.set_unknown(head.index);
-                    return self.answer(nth, Some(head.index));
+                    self.unknown_slots.insert(header.index);
+                    self.log.set_unknown(header.index);
+                    return self.finish_fetch(position, Some(header.index));
                 }
             }
-            at += length.next_multiple_of(PAGE);
+            offset += length.next_multiple_of(PAGE);
         }
-        if self.reads[nth].left == 0 {
-            return self.answer(nth, None);
+        if self.fetches[position].remaining_bytes == 0 {
+            return self.finish_fetch(position, None);
         }
-        self.read_run(nth, READ_MAX, disk);
+        self.read_run(position, READ_MAX, disk);
     }
 
-    fn answer(&mut self, nth: usize, damaged: Option<Index>) {
-        let Fetch { ticket, batches, .. } = self.reads.remove(nth);
-        self.out.push_back(StoreOut::Fetched { ticket, batches, damaged });
+    fn finish_fetch(&mut self, position: usize, damaged: Option<Index>) {
+        let Fetch { request_id, batches, .. } = self.fetches.remove(position);
+        self.outbox.push_back(StoreOut::Fetched { request_id, batches, damaged });
     }
 }

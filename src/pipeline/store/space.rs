@@ -1,84 +1,86 @@
-//! The log's space: segments are created ahead of need, and some are reserved when no more can be created.
+//! Manages the log's disk space. Preallocates segments, and reserves the last ones when no more can be created.
 
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskFault, File};
-use quorate_journal::parcel::StoreOut;
+use quorate_journal::message::StoreOut;
 
-use super::{Op, RETRY, Store};
+use super::{CREATE_RETRY_INTERVAL, Op, Store};
 
 #[derive(Debug, Default)]
-pub(super) struct Space {
-    making: bool,
-    /// The last try failed: when to try again.
-    blocked: Option<Nanos>,
+pub(super) struct SpaceState {
+    is_creating: bool,
+    /// When to retry, if the last attempt to create a segment failed.
+    retry_at: Option<Nanos>,
     reported_full: bool,
-    reported_crowded: bool,
+    reported_disk_full: bool,
 }
 
 impl Store {
     /// Creates the next segment before it is needed, and reports whether the log can take more writes.
-    pub(super) fn keep_spare(&mut self, now: Nanos, disk: &mut impl Disk) {
-        let (_, free) = self.log.space();
-        let (files, params) = (self.log.next_file(), *self.log.params());
-        let (kept, at_limit) = (params.kept as usize, files >= params.files_max());
-        if at_limit && free > 0 {
-            self.space.blocked = None; // No more segments are wanted.
+    pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
+        let (_, free_segments) = self.log.segment_counts();
+        let (file_count, params) = (self.log.next_file(), *self.log.params());
+        let (reserved, at_limit) = (params.reserved_segments as usize, file_count >= params.files_max());
+        if at_limit && free_segments > 0 {
+            self.space.retry_at = None; // No more segments are needed.
         }
-        let may_try = self.space.blocked.is_none_or(|at| now >= at);
-        // A segment is created as soon as no more are free than the reserve. After a disk had no room, another attempt finds out
-        // whether it has some now.
-        let wanted = free <= kept || self.space.blocked.is_some();
-        // Batches that are already here must be written, so without a free segment the limit does not apply: it only bounds what
-        // is accepted. Short epochs, each with a batch of its own, may use up the last segment before any of them completes a
-        // snapshot.
-        if wanted && !self.space.making && may_try && (!at_limit || free == 0) {
-            self.space.making = true;
-            self.ops.create(Op::Create, File::Segment(files), params.segment_bytes, disk);
+        let can_retry = self.space.retry_at.is_none_or(|retry_at| now >= retry_at);
+        // Create a segment as soon as only the reserve is free. After a failure, keep retrying to detect when the disk has space
+        // again.
+        let needs_segment = free_segments <= reserved || self.space.retry_at.is_some();
+        // Accepted batches must be written, so the file limit does not apply when no segment is free. That can happen when
+        // several short epochs each append a batch before any of them completes a snapshot.
+        if needs_segment && !self.space.is_creating && can_retry && (!at_limit || free_segments == 0) {
+            self.space.is_creating = true;
+            self.ops.create(Op::CreateSegment, File::Segment(file_count), params.segment_bytes, disk);
         }
-        // If no further segment can be created, the last ones are reserved for batches that make room: an epoch's first batch, a
-        // snapshot's batch. Another attempt in progress changes nothing.
-        let full = free <= kept && (at_limit || self.space.blocked.is_some());
-        // During the first attempt nothing is reported: there is no reason yet to refuse writes, or to accept them again.
-        if full != self.space.reported_full && (full || free > 0) {
-            self.space.reported_full = full;
-            self.out.push_back(StoreOut::Full(full));
+        // If no further segment can be created, reserve the last ones for batches that lead to free space, namely an epoch's
+        // first batch and snapshot batches. The log stays full while a retry is in progress.
+        let is_full = free_segments <= reserved && (at_limit || self.space.retry_at.is_some());
+        // Report nothing during the first attempt, because there is no reason yet to reject writes or to accept them again.
+        if is_full != self.space.reported_full && (is_full || free_segments > 0) {
+            self.space.reported_full = is_full;
+            self.outbox.push_back(StoreOut::LogFull(is_full));
         }
-        let crowded = self.space.blocked.is_some() || self.snapshots.is_crowded();
-        if crowded != self.space.reported_crowded {
-            self.space.reported_crowded = crowded;
-            self.out.push_back(StoreOut::Crowded(crowded));
+        let is_disk_full = self.space.retry_at.is_some() || self.snapshots.is_disk_full();
+        if is_disk_full != self.space.reported_disk_full {
+            self.space.reported_disk_full = is_disk_full;
+            self.outbox.push_back(StoreOut::DiskFull(is_disk_full));
         }
     }
 
-    /// The file system had no room for the next segment.
-    pub(super) fn is_blocked(&self) -> bool {
-        self.space.blocked.is_some()
+    /// Whether the last attempt to create a segment failed.
+    pub(super) fn is_growth_blocked(&self) -> bool {
+        self.space.retry_at.is_some()
     }
 
     /// When to try again on a full file system.
     pub(super) fn retry_at(&self) -> Nanos {
-        self.space.blocked.filter(|_| !self.space.making).unwrap_or(Nanos::MAX)
+        self.space.retry_at.filter(|_| !self.space.is_creating).unwrap_or(Nanos::MAX)
     }
 
     pub(super) fn on_created(&mut self, now: Nanos, result: Result<(), DiskFault>, disk: &mut impl Disk) {
         match result {
-            // The superblock counts the file before its first use, so that its loss would be noticed.
-            Ok(()) => self.supers.count_files(self.log.next_file() + 1, &self.log, &mut self.ops, disk),
+            // Record the file in the superblock before its first use, so that recovery would notice its loss.
+            Ok(()) => {
+                self.superblock.set_file_count(self.log.next_file() + 1, &self.log, &mut self.ops, disk)
+            }
             // The log continues in its existing segments; only the spare one is missing.
             Err(fault) => {
-                if self.space.blocked.is_none() {
+                if self.space.retry_at.is_none() {
                     tracing::warn!(
                         "{fault}; the log continues in its existing segments; free some disk space"
                     );
                 }
-                (self.space.making, self.space.blocked) = (false, Some(now.plus(RETRY)));
+                (self.space.is_creating, self.space.retry_at) =
+                    (false, Some(now.plus(CREATE_RETRY_INTERVAL)));
             }
         }
     }
 
-    /// The superblock counts the new segment, so it can be used.
-    pub(super) fn on_counted(&mut self) {
+    /// Makes the new segment usable, now that the superblock records it.
+    pub(super) fn on_segment_registered(&mut self) {
         self.log.add_file();
-        (self.space.making, self.space.blocked) = (false, None);
+        (self.space.is_creating, self.space.retry_at) = (false, None);
     }
 }

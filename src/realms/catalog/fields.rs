@@ -3,9 +3,9 @@
 
 /// A decoder over the remaining bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Fields<'a>(pub &'a [u8]);
+pub struct FieldReader<'a>(pub &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     pub fn byte(&mut self) -> Option<u8> {
         let (byte, rest) = self.0.split_first()?;
         self.0 = rest;
@@ -35,7 +35,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Appends fields.
-pub trait PutFields {
+pub trait FieldWriter {
     fn put_number(&mut self, number: u64);
     fn put_bytes(&mut self, bytes: &[u8]);
 
@@ -44,7 +44,7 @@ pub trait PutFields {
     }
 }
 
-impl PutFields for Vec<u8> {
+impl FieldWriter for Vec<u8> {
     fn put_number(&mut self, number: u64) {
         self.extend_from_slice(&number.to_le_bytes());
     }

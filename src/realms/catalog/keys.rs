@@ -5,39 +5,46 @@
 
 use quorate_base::planted::{self, Bug};
 
-use super::ops::{Found, Verb};
+use super::execution::{OpOutcome, Step};
+use super::ops::{OpResult, Verb};
 use super::records::{Entry, Id};
-use super::tables::{KEY_MAX, Place};
-use super::topics::{Notice, Topic};
-use super::work::{Done, Step};
-use super::{Catalog, numbered, refusals};
+use super::tables::{KEY_MAX, TableId};
+use super::topics::{Notification, Topic};
+use super::{Catalog, dual_index, errors};
 
-/// The size limit of the tombstone table, at two records each. Tombstones let a prefix's index reflect deletions.
-const GRAVES: u64 = 2 * 4096;
+/// The maximum number of records in the tombstone table, where each tombstone takes two. Tombstones let a prefix's index reflect
+/// deletions.
+const TOMBSTONE_RECORDS_MAX: u64 = 2 * 4096;
 
 /// The key of a tombstone.
-pub(super) fn grave(key: &[u8], is_tree: bool) -> Vec<u8> {
+pub(super) fn tombstone_key(key: &[u8], is_tree: bool) -> Vec<u8> {
     [if is_tree { b"t" } else { b"k" }, key].concat()
 }
 
 impl Catalog {
-    pub(super) fn on_key(&mut self, verb: Verb, key: &[u8], asked: Entry<'_>, reports: bool) -> Done {
+    pub(super) fn apply_key_op(
+        &mut self,
+        verb: Verb,
+        key: &[u8],
+        entry: Entry<'_>,
+        is_txn: bool,
+    ) -> OpOutcome {
         if key.len() > KEY_MAX {
-            return Err(refusals::key_too_long());
+            return Err(errors::key_too_long());
         }
         let old = self.state.entry(key);
-        let modified = old.map(|old| old.modify);
-        let done = match verb {
+        let modify_index = old.map(|old| old.modify);
+        let succeeded = match verb {
             Verb::Set => true,
             // Index 0 requires that the key does not exist.
-            Verb::Cas => modified.unwrap_or(0) == asked.modify || planted::is(Bug::SwapBlindly),
-            Verb::Lock => return self.lock(key, asked, reports),
+            Verb::Cas => modify_index.unwrap_or(0) == entry.modify || planted::is(Bug::SwapBlindly),
+            Verb::Lock => return self.lock(key, entry, is_txn),
             Verb::Unlock => {
-                let holder = asked.session.ok_or("missing session")?;
+                let holder = entry.session.ok_or("missing session")?;
                 let is_held = old.is_some_and(|old| old.session == Some(holder));
                 if is_held {
-                    self.put_key(key, asked, None);
-                    self.wrote(key, reports);
+                    self.put_key(key, entry, None);
+                    self.on_key_written(key, is_txn);
                 }
                 return Ok(is_held);
             }
@@ -46,131 +53,133 @@ impl Catalog {
                 return Ok(true);
             }
             Verb::DeleteCas => {
-                let is_it = modified == Some(asked.modify);
-                if is_it {
+                let is_match = modify_index == Some(entry.modify);
+                if is_match {
                     self.remove_key(key, true);
                 }
-                return Ok(is_it || modified.is_none());
+                return Ok(is_match || modify_index.is_none());
             }
             Verb::DeleteTree => {
                 if self.state.entries(key, b"").next().is_some() {
-                    self.change(Topic::Keys);
-                    self.tell(Notice::Tree(key));
-                    self.bury(key, true);
-                    self.work.then(Step::Clear(key.to_vec()));
+                    self.mark_changed(Topic::Keys);
+                    self.notify(Notification::Tree(key));
+                    self.add_tombstone(key, true);
+                    self.execution.push_step(Step::DeleteTree(key.to_vec()));
                 }
                 return Ok(true);
             }
-            _ => return Ok(false), // `look` handles the read-only verbs.
+            _ => return Ok(false), // `execute_read` handles the read-only verbs.
         };
-        if done {
+        if succeeded {
             let holder = old.and_then(|old| old.session);
-            self.put_key(key, asked, holder);
-            self.wrote(key, reports);
+            self.put_key(key, entry, holder);
+            self.on_key_written(key, is_txn);
         }
-        Ok(done)
+        Ok(succeeded)
     }
 
-    fn lock(&mut self, key: &[u8], asked: Entry<'_>, reports: bool) -> Done {
-        let now = self.work.now;
-        if numbered::get(self.state.table(Place::Delays), key).is_some_and(|until| until > now.0) {
-            return if reports { Err(refusals::lock_delay(key)) } else { Ok(false) };
+    fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
+        let now = self.execution.now;
+        if dual_index::get(self.state.table(TableId::LockDelays), key)
+            .is_some_and(|deadline| deadline > now.0)
+        {
+            return if is_txn { Err(errors::lock_delay(key)) } else { Ok(false) };
         }
-        let session = asked.session.ok_or("missing session")?;
+        let session = entry.session.ok_or("missing session")?;
         if self.state.session(&session).is_none() && !planted::is(Bug::LockForTheDead) {
-            return Err(refusals::invalid_session(&session));
+            return Err(errors::invalid_session(&session));
         }
         let holder = self.state.entry(key).and_then(|old| old.session);
         if holder.is_some_and(|holder| holder != session) && !planted::is(Bug::LockOverOthers) {
             return Ok(false);
         }
-        self.put_key(key, asked, Some(session));
-        self.wrote(key, reports);
+        self.put_key(key, entry, Some(session));
+        self.on_key_written(key, is_txn);
         Ok(true)
     }
 
     /// Writes a key, unless that would change nothing.
-    fn put_key(&mut self, key: &[u8], asked: Entry<'_>, session: Option<Id>) {
-        let index = self.work.index;
+    fn put_key(&mut self, key: &[u8], entry: Entry<'_>, session: Option<Id>) {
+        let index = self.execution.index;
         let old = self.state.entry(key);
-        let before = old.and_then(|old| old.session);
-        let mut lock =
-            old.map_or(asked.lock, |old| old.lock) + u64::from(session.is_some() && before.is_none());
+        let old_holder = old.and_then(|old| old.session);
+        let mut lock_index = old.map_or(entry.lock_index, |old| old.lock_index)
+            + u64::from(session.is_some() && old_holder.is_none());
         if planted::is(Bug::LockCountFalls) {
-            lock = u64::from(session.is_some());
+            lock_index = u64::from(session.is_some());
         }
-        let create = self.work.created(old.map(|old| old.create));
-        let new = Entry { create, modify: index, lock, session, ..asked };
+        let create = self.execution.create_index_for(old.map(|old| old.create));
+        let new = Entry { create, modify: index, lock_index, session, ..entry };
         if old.is_some_and(|old| Entry { modify: old.modify, ..new } == old) {
             return;
         }
-        let mut record = std::mem::take(&mut self.record);
+        let mut record = std::mem::take(&mut self.record_buf);
         record.clear();
         new.write(&mut record);
-        self.state.put(Place::Keys, key, &record);
-        self.record = record;
-        self.hold(key, before, session);
-        self.change(Topic::Keys);
-        self.tell(Notice::Key(key));
+        self.state.put(TableId::Keys, key, &record);
+        self.record_buf = record;
+        self.update_lock_holder(key, old_holder, session);
+        self.mark_changed(Topic::Keys);
+        self.notify(Notification::Key(key));
     }
 
-    /// Updates the `Held` index when a key's lock holder changes.
-    fn hold(&mut self, key: &[u8], before: Option<Id>, session: Option<Id>) {
-        if before == session {
+    /// Updates the `SessionLocks` index when a key's lock holder changes.
+    fn update_lock_holder(&mut self, key: &[u8], old_holder: Option<Id>, session: Option<Id>) {
+        if old_holder == session {
             return;
         }
-        if let Some(before) = before {
-            self.state.table_mut(Place::Held).remove(&[&before[..], key].concat());
+        if let Some(old_holder) = old_holder {
+            self.state.table_mut(TableId::SessionLocks).remove(&[&old_holder[..], key].concat());
         }
         if let Some(session) = session {
-            self.state.put(Place::Held, &[&session[..], key].concat(), &[]);
+            self.state.put(TableId::SessionLocks, &[&session[..], key].concat(), &[]);
         }
     }
 
-    /// Deletes a key. With `buries`, also records a tombstone and wakes queries on the key.
-    pub(super) fn remove_key(&mut self, key: &[u8], buries: bool) {
+    /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes queries on the key.
+    pub(super) fn remove_key(&mut self, key: &[u8], with_tombstone: bool) {
         let Some(old) = self.state.entry(key) else { return };
         let holder = old.session;
-        self.state.table_mut(Place::Keys).remove(key);
-        self.hold(key, holder, None);
-        if buries {
-            self.change(Topic::Keys);
-            self.tell(Notice::Key(key));
-            self.bury(key, false);
+        self.state.table_mut(TableId::Keys).remove(key);
+        self.update_lock_holder(key, holder, None);
+        if with_tombstone {
+            self.mark_changed(Topic::Keys);
+            self.notify(Notification::Key(key));
+            self.add_tombstone(key, false);
         }
     }
 
     /// Records a tombstone for a key or, with `is_tree`, for a prefix.
-    fn bury(&mut self, key: &[u8], is_tree: bool) {
-        let index = self.work.index;
-        numbered::set(&mut self.state, Place::Graves, &grave(key, is_tree), index);
-        let graves = self.state.table_mut(Place::Graves);
-        if graves.len() > GRAVES
-            && let Some((index, oldest)) = numbered::first(graves)
+    fn add_tombstone(&mut self, key: &[u8], is_tree: bool) {
+        let index = self.execution.index;
+        dual_index::set(&mut self.state, TableId::Tombstones, &tombstone_key(key, is_tree), index);
+        let tombstones = self.state.table_mut(TableId::Tombstones);
+        if tombstones.len() > TOMBSTONE_RECORDS_MAX
+            && let Some((index, oldest)) = dual_index::first(tombstones)
         {
-            numbered::remove(graves, &oldest);
-            self.state.forgotten = self.state.forgotten.max(index);
+            dual_index::remove(tombstones, &oldest);
+            self.state.reaped_index = self.state.reaped_index.max(index);
         }
     }
 
     /// Releases or deletes a key whose session has ended, and starts its lock delay.
-    pub(super) fn let_go(&mut self, id: &Id, key: &[u8], delay: u64, deletes: bool) {
-        if deletes {
+    pub(super) fn release_lock(&mut self, id: &Id, key: &[u8], lock_delay: u64, delete_keys: bool) {
+        if delete_keys {
             self.remove_key(key, true);
-        } else if let Some(record) = self.state.table(Place::Keys).get(key).map(<[u8]>::to_vec)
+        } else if let Some(record) = self.state.table(TableId::Keys).get(key).map(<[u8]>::to_vec)
             && let Some(old) = Entry::open(&record)
         {
             self.put_key(key, old, None);
         }
-        self.state.table_mut(Place::Held).remove(&[&id[..], key].concat());
-        if delay > 0 {
-            let now = self.work.now.0;
-            numbered::set(&mut self.state, Place::Delays, key, now.saturating_add(delay));
-            let delays = self.state.table_mut(Place::Delays);
+        self.state.table_mut(TableId::SessionLocks).remove(&[&id[..], key].concat());
+        if lock_delay > 0 {
+            let now = self.execution.now.0;
+            dual_index::set(&mut self.state, TableId::LockDelays, key, now.saturating_add(lock_delay));
+            let delays = self.state.table_mut(TableId::LockDelays);
             // Remove up to two expired delays for each new one, so that they do not accumulate.
             for _ in 0..2 {
-                match numbered::first(delays) {
-                    Some((until, key)) if until <= now => numbered::remove(delays, &key),
+                match dual_index::first(delays) {
+                    Some((deadline, key)) if deadline <= now => dual_index::remove(delays, &key),
                     _ => break,
                 }
             }
@@ -178,12 +187,12 @@ impl Catalog {
     }
 
     /// After a write, clears the key's TTL and adds the entry to a transaction's results.
-    fn wrote(&mut self, key: &[u8], reports: bool) {
-        if !self.state.table(Place::Fading).is_empty() {
-            numbered::remove(self.state.table_mut(Place::Fading), key);
+    fn on_key_written(&mut self, key: &[u8], is_txn: bool) {
+        if !self.state.table(TableId::KeyTtls).is_empty() {
+            dual_index::remove(self.state.table_mut(TableId::KeyTtls), key);
         }
-        if reports && let Some(entry) = self.state.entry(key) {
-            Found::Key(key, Entry { value: &[], ..entry }).write(&mut self.work.found);
+        if is_txn && let Some(entry) = self.state.entry(key) {
+            OpResult::Key(key, Entry { value: &[], ..entry }).write(&mut self.execution.results);
         }
     }
 }

@@ -2,30 +2,30 @@
 //! not cause much work or a large reply.
 
 use super::State;
-use super::ops::Found;
-use super::rights::Rights;
-use super::rules::On;
-use super::work::Refusal;
+use super::execution::OpError;
+use super::ops::OpResult;
+use super::permissions::Authorizer;
+use super::rules::Resource;
 
-/// The keys that one `get-tree` may return.
-const TREE_MAX: usize = 1_000;
-/// The keys that all `get-tree` operations may visit, including those that the caller may not read.
+/// The maximum number of keys that one `get-tree` may return.
+const TREE_KEYS_MAX: usize = 1_000;
+/// The maximum number of keys that all `get-tree` operations may visit, including keys that the caller may not read.
 const VISITS_MAX: usize = 10_000;
 const RESULT_BYTES_MAX: usize = 4 << 20;
-/// The cascading changes that may precede an operation, whose failure would undo them.
+/// The maximum number of cascading changes before a transaction's last operation. A later failure would have to undo them.
 const CASCADE_MAX: usize = 10_000;
 
 /// Visiting this many keys, or copying this many bytes, takes about as long as one step of a command.
 const VISITS_PER_STEP: usize = 16;
 const BYTES_PER_STEP: usize = 4 << 10;
 
-/// What a command has used so far.
+/// The resources that a command has used so far.
 #[derive(Default)]
 pub(super) struct Usage {
-    /// The feature level has these limits. Below it, only `TREE_MAX` may fail a transaction.
+    /// Whether the feature level enforces these limits. If not, only `TREE_KEYS_MAX` may fail a transaction.
     pub is_enforced: bool,
     visits: usize,
-    cascade: usize,
+    cascade_steps: usize,
     dropped_bytes: usize,
 }
 
@@ -44,7 +44,7 @@ impl Usage {
     }
 
     /// Drops the results if they are too large.
-    pub fn check_results(&mut self, results: &mut Vec<u8>) -> Result<(), Refusal> {
+    pub fn check_results(&mut self, results: &mut Vec<u8>) -> Result<(), OpError> {
         if results.len() <= RESULT_BYTES_MAX {
             return Ok(());
         }
@@ -57,10 +57,10 @@ impl Usage {
         ))
     }
 
-    /// Counts cascading changes that another operation follows.
-    pub fn add_cascade(&mut self, steps: usize) -> Result<(), Refusal> {
-        self.cascade += steps;
-        if !self.is_enforced || self.cascade <= CASCADE_MAX {
+    /// Counts the cascading changes of an operation that is not the transaction's last.
+    pub fn add_cascade(&mut self, steps: usize) -> Result<(), OpError> {
+        self.cascade_steps += steps;
+        if !self.is_enforced || self.cascade_steps <= CASCADE_MAX {
             return Ok(());
         }
         Err(format!(
@@ -73,11 +73,11 @@ impl Usage {
     pub fn read_tree(
         &mut self,
         state: &State,
-        rights: &Rights<'_>,
+        authorizer: &Authorizer<'_>,
         prefix: &[u8],
         results: &mut Vec<u8>,
-    ) -> Result<(), Refusal> {
-        let mut visible = 0;
+    ) -> Result<(), OpError> {
+        let mut visible_keys = 0;
         for (key, entry) in state.entries(prefix, b"") {
             self.visits += 1;
             if self.is_enforced && self.visits > VISITS_MAX {
@@ -85,15 +85,15 @@ impl Usage {
                     "a transaction that writes may visit at most {VISITS_MAX} keys; use a read-only one"
                 ));
             }
-            if !rights.sees(On::Key, &key) {
+            if !authorizer.can_read(Resource::Key, &key) {
                 continue;
             }
-            visible += 1;
-            if visible > TREE_MAX {
-                return Err(super::refusals::tree_too_large(TREE_MAX));
+            visible_keys += 1;
+            if visible_keys > TREE_KEYS_MAX {
+                return Err(super::errors::tree_too_large(TREE_KEYS_MAX));
             }
             if !self.has_dropped_results() {
-                Found::Key(&key, entry).write(results);
+                OpResult::Key(&key, entry).write(results);
                 self.check_results(results)?;
             }
         }

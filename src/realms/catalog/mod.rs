@@ -4,40 +4,41 @@
 //! | module | purpose |
 //! |---|---|
 //! | `tables`, `records`, `fields` | the tables, their records and the encoding |
-//! | `state`, `look` | lookups and read-only operations |
+//! | `state`, `read_ops` | lookups and read-only operations |
 //! | `topics` | change notifications for blocking queries |
 //! | `ops` | commands, operations and replies |
-//! | `work` | executes a command over several turns |
+//! | `execution` | executes a command over several turns |
 //! | `keys`, `sessions`, `nodes`, `services`, `queries`, `events` | the operations on each kind of record |
 //! | `limits` | the limits of a transaction that writes |
-//! | `fading` | keys with a TTL |
+//! | `key_ttl` | keys with a TTL |
 //! | `restore` | restores a Consul snapshot |
-//! | `grants` | policies, roles and tokens |
-//! | `rules`, `rights` | ACL rules and permission checks |
-//! | `beats` | heartbeat timers of checks and servers |
+//! | `acl` | policies, roles and tokens |
+//! | `rules`, `permissions` | ACL rules and permission checks |
+//! | `heartbeats` | heartbeat timers of checks and servers |
 //! | `owners` | assigns checks to servers |
-//! | `numbered` | a table indexed by key and by number |
-//! | `refusals` | error texts |
+//! | `dual_index` | a table indexed by key and by number |
+//! | `errors` | error texts |
 //!
 //! Clients see the realm's index as `X-Consul-Index`. It grows by one with each command that changes something.
 
-mod beats;
+pub mod acl;
+mod dual_index;
+mod errors;
 mod events;
-mod fading;
+mod execution;
 pub mod fields;
-pub mod grants;
+mod heartbeats;
+mod key_ttl;
 mod keys;
 mod limits;
-mod look;
 mod nodes;
-mod numbered;
 pub mod ops;
 pub mod owners;
+pub mod permissions;
 mod queries;
+mod read_ops;
 pub mod records;
-mod refusals;
 pub mod restore;
-pub mod rights;
 pub mod rules;
 mod services;
 mod sessions;
@@ -46,115 +47,116 @@ pub mod tables;
 #[cfg(test)]
 mod tests;
 pub mod topics;
-mod work;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use grants::Kind;
-pub use look::look;
+use acl::AclKind;
+pub use errors::{ACL_NOT_FOUND, format_uuid};
+use execution::Execution;
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 use quorate_state::{Command, Table, Timers};
+pub use read_ops::execute_read;
 use records::Session;
-pub use refusals::{NO_TOKEN, uuid};
 pub use state::State;
-use tables::Place;
-use work::Work;
+use tables::TableId;
 
 use super::reply::{self, Status};
-use super::{Broken, Effects, Flow, Mark, Realm, Stamp};
+use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
 /// The first feature level that has this realm.
 pub const LEVEL: u16 = 2;
 
 /// The id of the check that reports whether a node's host is reachable.
-pub const HOST: &str = "serfHealth";
+pub const SERF_CHECK_ID: &str = "serfHealth";
 
 /// The service under which the servers register.
-pub const SERVERS: &str = "consul";
+pub const SERVER_SERVICE: &str = "consul";
 
-/// The query for the current state. `WATCHED` also enables change notices from then on.
-pub const STATE: u8 = 1;
-pub const WATCHED: u8 = 2;
+/// The query for the current state. `QUERY_AND_WATCH` also enables change notices from then on.
+pub const QUERY_STATE: u8 = 1;
+pub const QUERY_AND_WATCH: u8 = 2;
 
 #[derive(Default)]
 pub struct Catalog {
     state: State,
     timers: Timers,
-    beats: Timers,
-    work: Work,
-    /// This leader has proposed a `FADE` that has not been applied yet.
-    fading: bool,
+    heartbeats: Timers,
+    execution: Execution,
+    /// This leader has proposed an `EXPIRE_KEYS` that has not been applied yet.
+    is_key_expiry_pending: bool,
     /// A reader on this node has subscribed to changes. The flag is never cleared.
-    watched: Cell<bool>,
+    is_watched: Cell<bool>,
     /// The copy of the state that readers share until the next command.
     view: RefCell<Option<Arc<State>>>,
     /// A scratch buffer for encoding records.
-    record: Vec<u8>,
+    record_buf: Vec<u8>,
 }
 
 impl Catalog {
     /// The state for a reader. It never includes part of a running command.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
-        if query == [WATCHED] {
-            self.watched.set(true);
+        if query == [QUERY_AND_WATCH] {
+            self.is_watched.set(true);
         }
-        if let Some(before) = self.before() {
-            return before.clone();
+        if let Some(saved_state) = self.saved_state() {
+            return saved_state.clone();
         }
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
     /// Continues the steps of a command whose reply has no body.
-    fn finish(&mut self, effects: &mut Effects) -> Flow {
-        let mut left = work::STEPS;
-        if !self.follow(&mut left) {
-            return Flow::Again;
+    fn finish(&mut self, effects: &mut Effects) -> Progress {
+        let mut steps_left = execution::STEPS_PER_TURN;
+        if !self.run_steps(&mut steps_left) {
+            return Progress::Pending;
         }
-        effects.work = work::work_of(work::STEPS - left);
-        self.end(effects);
-        reply::bare(&mut effects.reply, Status::Ok, self.state.index);
-        Flow::Done
+        effects.work = execution::steps_to_work(execution::STEPS_PER_TURN - steps_left);
+        self.end_command(effects);
+        reply::write_status(&mut effects.reply, Status::Ok, self.state.index);
+        Progress::Done
     }
 }
 
 impl Realm for Catalog {
-    fn knows(&self, kind: u8) -> bool {
-        matches!(kind, ops::WRITE..=ops::EXPIRE | ops::MISSED | ops::STAGE..=ops::FADE)
+    fn supports(&self, kind: u8) -> bool {
+        matches!(kind, ops::WRITE..=ops::EXPIRE | ops::HEARTBEAT_MISSED | ops::STAGE_RESTORE..=ops::EXPIRE_KEYS)
     }
 
-    fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
-        let goes_on = self.is_running();
-        if !goes_on {
+    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+        let is_resumed = self.is_running();
+        if !is_resumed {
             self.view.take();
-            self.begin(at);
+            self.begin_command(ctx);
         }
         match command.envelope.kind {
             ops::WRITE => return self.write(command.payload, effects),
-            ops::EXPIRE | ops::FADE | ops::MISSED if goes_on => return self.finish(effects),
-            ops::FADE => {
-                self.keep_before();
-                self.work.then(work::Step::Fade);
+            ops::EXPIRE | ops::EXPIRE_KEYS | ops::HEARTBEAT_MISSED if is_resumed => {
                 return self.finish(effects);
             }
-            ops::STAGE => self.stage(command.payload, effects),
-            ops::RESTORE => return self.restore_all(command.payload, goes_on, effects),
+            ops::EXPIRE_KEYS => {
+                self.save_state();
+                self.execution.push_step(execution::Step::ExpireKeys);
+                return self.finish(effects);
+            }
+            ops::STAGE_RESTORE => self.stage_restore(command.payload, effects),
+            ops::RESTORE => return self.restore_all(command.payload, is_resumed, effects),
             ops::EXPIRE => return self.expire(command.payload, effects),
-            ops::MISSED => return self.miss(command.payload, effects),
-            ops::RENEW => self.renew(command.payload, at.ticks, effects),
-            _ => reply::bare(&mut effects.reply, Status::Malformed, self.state.index),
+            ops::HEARTBEAT_MISSED => return self.on_heartbeat_missed(command.payload, effects),
+            ops::RENEW => self.renew(command.payload, ctx.ticks, effects),
+            _ => reply::write_status(&mut effects.reply, Status::Malformed, self.state.index),
         }
-        self.end(effects);
-        Flow::Done
+        self.end_command(effects);
+        Progress::Done
     }
 
     /// Not used: readers get the state itself from `view`.
-    fn read_on(&self, _query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
-        mark.spend(1, 0);
-        reply::bare(out, Status::Malformed, self.state.index);
-        Flow::Done
+    fn read_step(&self, _query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+        budget.spend(1, 0);
+        reply::write_status(out, Status::Malformed, self.state.index);
+        Progress::Done
     }
 
     fn tables(&self) -> &[Table] {
@@ -165,53 +167,57 @@ impl Realm for Catalog {
         &mut self.state.tables
     }
 
-    fn settle(&mut self) {
+    fn flush(&mut self) {
         self.state.write_counters();
     }
 
-    fn rebuild(&mut self) -> Result<(), Broken> {
+    fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let state = std::mem::take(&mut self.state);
-        *self = Catalog { state, watched: self.watched.clone(), ..Catalog::default() };
-        let broken = |what: &str| Broken { realm: "catalog", what: what.into() };
-        self.state.read_counters().ok_or_else(|| broken("its counters"))?;
-        for (id, token) in self.state.grants(Kind::Token).filter(|(_, token)| token.span > 0) {
-            self.timers.set(work::timer(&id), Nanos(token.span), Nanos(token.since));
+        *self = Catalog { state, is_watched: self.is_watched.clone(), ..Catalog::default() };
+        let inconsistent = |reason: &str| InconsistentState { realm: "catalog", reason: reason.into() };
+        self.state.read_counters().ok_or_else(|| inconsistent("its counters"))?;
+        for (id, token) in self.state.grants(AclKind::Token).filter(|(_, token)| token.ttl > 0) {
+            self.timers.set(execution::session_timer_id(&id), Nanos(token.ttl), Nanos(token.issued_at));
         }
-        for (id, record) in self.state.tables[Place::Sessions as usize].ascend(Bound::Unbounded) {
-            let id = id.to_vec().try_into().map_err(|_| broken("a session's id"))?;
-            let session = Session::open(record).ok_or_else(|| broken("a session's record"))?;
-            if session.span > 0 && !planted::is(Bug::LoseSpansByLoad) {
-                self.timers.set(work::timer(&id), Nanos(session.span), Nanos(session.renewed));
+        for (id, record_buf) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
+            let id = id.to_vec().try_into().map_err(|_| inconsistent("a session's id"))?;
+            let session = Session::open(record_buf).ok_or_else(|| inconsistent("a session's record"))?;
+            if session.ttl > 0 && !planted::is(Bug::LoseSpansByLoad) {
+                self.timers.set(
+                    execution::session_timer_id(&id),
+                    Nanos(session.ttl),
+                    Nanos(session.renewed_at),
+                );
             }
         }
-        self.rebuild_beats();
+        self.rebuild_heartbeats();
         Ok(())
     }
 
     /// Resets a heartbeat timer. Sessions are renewed by commands instead.
-    fn touch(&mut self, id: u64, now: Nanos) -> bool {
-        self.beats.touch(id, now)
+    fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
+        self.heartbeats.renew(id, now)
     }
 
-    fn lead(&mut self, now: Nanos) {
-        self.timers.lead(now);
-        self.fading = false;
-        self.beats.lead(now);
+    fn on_become_leader(&mut self, now: Nanos) {
+        self.timers.restart_all(now);
+        self.is_key_expiry_pending = false;
+        self.heartbeats.restart_all(now);
     }
 
-    fn due(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let (mut run_out, room) = (Vec::new(), limit.saturating_sub(out.len()));
-        self.timers.due(now, room, |timer| run_out.push(timer));
-        out.extend(run_out.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expiry(timer)?))));
-        self.beats.due(now, limit.saturating_sub(out.len()), |beat| run_out.push(beat));
-        out.extend(run_out.into_iter().map(|beat| (ops::MISSED, beat.to_le_bytes().to_vec())));
-        if out.len() < limit && self.fades_at() <= now {
-            self.fading = true;
-            out.push((ops::FADE, Vec::new()));
+    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+        let (mut expired, remaining) = (Vec::new(), limit.saturating_sub(out.len()));
+        self.timers.expire_due(now, remaining, |timer| expired.push(timer));
+        out.extend(expired.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))));
+        self.heartbeats.expire_due(now, limit.saturating_sub(out.len()), |timer| expired.push(timer));
+        out.extend(expired.into_iter().map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())));
+        if out.len() < limit && self.next_key_expiry() <= now {
+            self.is_key_expiry_pending = true;
+            out.push((ops::EXPIRE_KEYS, Vec::new()));
         }
     }
 
-    fn next_due(&self) -> Nanos {
-        self.timers.next_due().min(self.beats.next_due()).min(self.fades_at())
+    fn next_deadline(&self) -> Nanos {
+        self.timers.next_deadline().min(self.heartbeats.next_deadline()).min(self.next_key_expiry())
     }
 }

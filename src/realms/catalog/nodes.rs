@@ -1,119 +1,130 @@
 //! Operations on nodes.
 
-use super::ops::{Found, Verb};
+use super::execution::{OpError, OpOutcome, Step};
+use super::ops::{OpResult, Verb};
 use super::records::{CRITICAL, Node};
-use super::state::{by_address, by_id, topic_key};
-use super::tables::{Place, is_name, key};
-use super::topics::{Notice, Topic};
-use super::work::{Done, Refusal, Step};
-use super::{Catalog, HOST};
+use super::state::{node_address_key, node_id_key, topic_key};
+use super::tables::{TableId, is_valid_name, key};
+use super::topics::{Notification, Topic};
+use super::{Catalog, SERF_CHECK_ID};
 
 impl Catalog {
-    pub(super) fn on_node(&mut self, verb: Verb, asked: Node<'_>) -> Done {
-        let old =
-            if asked.id.is_empty() { self.state.node(asked.name) } else { self.state.node_by_id(asked.id) };
-        let modified = old.map(|old| old.modify);
+    pub(super) fn apply_node_op(&mut self, verb: Verb, requested: Node<'_>) -> OpOutcome {
+        let old = if requested.id.is_empty() {
+            self.state.node(requested.name)
+        } else {
+            self.state.node_by_id(requested.id)
+        };
+        let modify_index = old.map(|old| old.modify);
         match verb {
-            Verb::Set => self.put_node(asked)?,
-            Verb::Cas if self.state.node(asked.name).map_or(0, |old| old.modify) == asked.modify => {
-                self.put_node(asked)?;
+            Verb::Set => self.put_node(requested)?,
+            Verb::Cas if self.state.node(requested.name).map_or(0, |old| old.modify) == requested.modify => {
+                self.put_node(requested)?;
             }
             Verb::Delete => {
-                self.drop_node(asked.name);
+                self.delete_node(requested.name);
                 return Ok(true);
             }
             Verb::DeleteCas => {
-                let is_it = modified == Some(asked.modify);
-                if is_it {
-                    self.drop_node(asked.name);
+                let is_match = modify_index == Some(requested.modify);
+                if is_match {
+                    self.delete_node(requested.name);
                 }
-                return Ok(is_it);
+                return Ok(is_match);
             }
             _ => return Ok(false),
         }
-        if let Some(node) = self.state.node(asked.name) {
-            Found::Node(node).write(&mut self.work.found);
+        if let Some(node) = self.state.node(requested.name) {
+            OpResult::Node(node).write(&mut self.execution.results);
         }
         Ok(true)
     }
 
-    pub(super) fn put_node(&mut self, asked: Node<'_>) -> Result<(), Refusal> {
-        if asked.name.is_empty() || ![asked.name, asked.id, asked.address].into_iter().all(is_name) {
+    pub(super) fn put_node(&mut self, requested: Node<'_>) -> Result<(), OpError> {
+        if requested.name.is_empty()
+            || ![requested.name, requested.id, requested.address].into_iter().all(is_valid_name)
+        {
             return Err("Must provide node".into());
         }
-        if !asked.id.is_empty() {
-            let known = self.state.node_by_id(asked.id).map(|known| known.name.to_string());
-            self.check_name(&asked, known.is_none())?;
-            if let Some(former) = known.filter(|known| !known.eq_ignore_ascii_case(asked.name)) {
-                self.drop_node(&former); // The node was renamed.
+        if !requested.id.is_empty() {
+            let existing = self.state.node_by_id(requested.id).map(|existing| existing.name.to_string());
+            self.check_name(&requested, existing.is_none())?;
+            if let Some(old_name) = existing.filter(|existing| !existing.eq_ignore_ascii_case(requested.name))
+            {
+                self.delete_node(&old_name); // The node was renamed.
             }
         }
-        let record = self.state.table(Place::Nodes).get(&key(&[asked.name])).map(<[u8]>::to_vec);
+        let record = self.state.table(TableId::Nodes).get(&key(&[requested.name])).map(<[u8]>::to_vec);
         let old = record.as_deref().and_then(Node::open);
-        if old.is_some_and(|old| old.says_the_same(&asked)) {
+        if old.is_some_and(|old| old.same_content(&requested)) {
             return Ok(());
         }
-        let index = self.work.index;
-        let node = Node { create: self.work.created(old.map(|old| old.create)), modify: index, ..asked };
+        let index = self.execution.index;
+        let node = Node {
+            create: self.execution.create_index_for(old.map(|old| old.create)),
+            modify: index,
+            ..requested
+        };
         if let Some(old) = old {
-            self.forget_node(&old);
+            self.unindex_node(&old);
         }
         let name = key(&[node.name]);
         let mut record = Vec::new();
         node.write(&mut record);
-        self.state.put(Place::Nodes, &name, &record);
-        self.state.put(Place::NodesBy, &by_address(node.address, Some(node.create)), &name);
+        self.state.put(TableId::Nodes, &name, &record);
+        self.state.put(TableId::NodeIndex, &node_address_key(node.address, Some(node.create)), &name);
         if !node.id.is_empty() {
-            self.state.put(Place::NodesBy, &by_id(node.id), &name);
+            self.state.put(TableId::NodeIndex, &node_id_key(node.id), &name);
         }
-        self.change(Topic::Nodes);
-        self.touch_named(b'n', node.name);
-        self.work.touch_services(node.name);
+        self.mark_changed(Topic::Nodes);
+        self.mark_named_changed(b'n', node.name);
+        self.execution.notify_services(node.name);
         Ok(())
     }
 
-    /// Fails if another node with a healthy host holds the name. With `may_adopt`, a node without an id can be taken over.
-    fn check_name(&self, asked: &Node<'_>, may_adopt: bool) -> Result<(), Refusal> {
+    /// Fails if another node with a healthy host holds the name. With `can_adopt`, a node without an id can be taken over.
+    fn check_name(&self, requested: &Node<'_>, can_adopt: bool) -> Result<(), OpError> {
         let Some(holder) =
-            self.state.node(asked.name).filter(|holder| !holder.id.eq_ignore_ascii_case(asked.id))
+            self.state.node(requested.name).filter(|holder| !holder.id.eq_ignore_ascii_case(requested.id))
         else {
             return Ok(());
         };
-        let lives = self.state.check(holder.name, HOST).is_some_and(|check| check.status != CRITICAL);
-        if !lives || holder.id.is_empty() && may_adopt {
+        let is_healthy =
+            self.state.check(holder.name, SERF_CHECK_ID).is_some_and(|check| check.status != CRITICAL);
+        if !is_healthy || holder.id.is_empty() && can_adopt {
             return Ok(());
         }
         let Node { name, id, address, .. } = holder;
         Err(format!(
             "Error while renaming Node ID: {:?}: Node name {} is reserved by node {id} with name {name} ({address})",
-            asked.id, asked.name
+            requested.id, requested.name
         ))
     }
 
-    fn forget_node(&mut self, node: &Node<'_>) {
-        let found_by = self.state.table_mut(Place::NodesBy);
-        found_by.remove(&by_address(node.address, Some(node.create)));
+    fn unindex_node(&mut self, node: &Node<'_>) {
+        let node_index = self.state.table_mut(TableId::NodeIndex);
+        node_index.remove(&node_address_key(node.address, Some(node.create)));
         if !node.id.is_empty() {
-            found_by.remove(&by_id(node.id));
+            node_index.remove(&node_id_key(node.id));
         }
     }
 
     /// Deletes a node. Later steps delete its services, checks and sessions.
-    fn drop_node(&mut self, name: &str) {
-        let record = self.state.table(Place::Nodes).get(&key(&[name])).map(<[u8]>::to_vec);
+    fn delete_node(&mut self, name: &str) {
+        let record = self.state.table(TableId::Nodes).get(&key(&[name])).map(<[u8]>::to_vec);
         let Some(node) = record.as_deref().and_then(Node::open) else { return };
-        self.forget_node(&node);
-        self.state.table_mut(Place::Nodes).remove(&key(&[name]));
-        self.trust(name);
-        self.state.table_mut(Place::Topics).remove(&topic_key(b'n', name));
-        self.tell(Notice::Node(&key(&[name])));
-        if self.state.table_mut(Place::Coordinates).remove(&key(&[name])) {
-            self.change(Topic::Coordinates);
+        self.unindex_node(&node);
+        self.state.table_mut(TableId::Nodes).remove(&key(&[name]));
+        self.clear_suspicions(name);
+        self.state.table_mut(TableId::Topics).remove(&topic_key(b'n', name));
+        self.notify(Notification::Node(&key(&[name])));
+        if self.state.table_mut(TableId::Coordinates).remove(&key(&[name])) {
+            self.mark_changed(Topic::Coordinates);
         }
-        self.change(Topic::Nodes);
-        self.change(Topic::NodesGone);
-        self.work.then(Step::EndBound(key(&[name, ""])));
-        self.work.then(Step::DropChecks { node: name.into(), start: key(&[name, ""]) });
-        self.work.then(Step::DropServices(name.into()));
+        self.mark_changed(Topic::Nodes);
+        self.mark_changed(Topic::NodeDeleted);
+        self.execution.push_step(Step::InvalidateSessions(key(&[name, ""])));
+        self.execution.push_step(Step::DeleteChecks { node: name.into(), prefix: key(&[name, ""]) });
+        self.execution.push_step(Step::DeleteServices(name.into()));
     }
 }

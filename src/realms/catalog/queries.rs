@@ -1,86 +1,90 @@
 //! Prepared queries, indexed by id, by name and, for templates, by name prefix.
 
 use super::Catalog;
+use super::errors::format_uuid;
+use super::execution::{OpError, OpOutcome};
 use super::ops::Verb;
 use super::records::{Id, Query};
-use super::refusals::uuid;
-use super::tables::Place;
+use super::tables::TableId;
 use super::topics::Topic;
-use super::work::{Done, Refusal};
 
-/// The query's keys in the index `QueriesBy`.
-fn places(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
+/// The query's keys in the index `QueryIndex`.
+fn index_keys(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
     let name = query.name.to_ascii_lowercase();
-    let by = |tag: &[u8], rest: &[u8]| [tag, rest].concat();
-    let mut places = Vec::new();
+    let tagged_key = |tag: &[u8], rest: &[u8]| [tag, rest].concat();
+    let mut keys = Vec::new();
     if !name.is_empty() {
-        places.push(by(b"n", name.as_bytes()));
+        keys.push(tagged_key(b"n", name.as_bytes()));
     }
     if query.is_template == 1 {
-        places.push(by(b"t", name.as_bytes()));
+        keys.push(tagged_key(b"t", name.as_bytes()));
     }
     if !query.session.is_empty() {
-        places.push(by(&[b"s", query.session].concat(), id));
+        keys.push(tagged_key(&[b"s", query.session].concat(), id));
     }
-    places
+    keys
 }
 
 impl Catalog {
-    pub(super) fn on_query(&mut self, verb: Verb, id: &Id, asked: Query<'_>) -> Done {
+    pub(super) fn apply_query_op(&mut self, verb: Verb, id: &Id, requested: Query<'_>) -> OpOutcome {
         let is_new = self.state.query(id).is_none();
         if is_new && verb != Verb::Set {
-            return Err(format!("Cannot modify non-existent prepared query: '{}'", uuid(id)));
+            return Err(format!("Cannot modify non-existent prepared query: '{}'", format_uuid(id)));
         }
         match verb {
-            Verb::Delete => self.drop_query(id),
+            Verb::Delete => self.delete_query(id),
             _ => {
-                self.put_query(id, asked)?;
-                self.work.found.extend_from_slice(id);
+                self.put_query(id, requested)?;
+                self.execution.results.extend_from_slice(id);
             }
         }
         Ok(true)
     }
 
-    fn put_query(&mut self, id: &Id, asked: Query<'_>) -> Result<(), Refusal> {
-        let found_by = self.state.table(Place::QueriesBy);
-        let places = places(id, &asked);
-        if places.iter().any(|place| found_by.get(place).is_some_and(|other| other != id)) {
-            return Err(match asked.name {
+    fn put_query(&mut self, id: &Id, requested: Query<'_>) -> Result<(), OpError> {
+        let query_index = self.state.table(TableId::QueryIndex);
+        let keys = index_keys(id, &requested);
+        if keys.iter().any(|key| query_index.get(key).is_some_and(|other| other != id)) {
+            return Err(match requested.name {
                 "" => "a query template with an empty name already exists".into(),
                 name => format!("name '{name}' aliases an existing query name"),
             });
         }
-        if let Ok(session) = asked.session.try_into()
+        if let Ok(session) = requested.session.try_into()
             && self.state.session(session).is_none()
         {
-            return Err(format!("invalid session \"{}\"", uuid(session)));
+            return Err(format!("invalid session \"{}\"", format_uuid(session)));
         }
-        let (index, old) = (self.work.index, self.state.query(id));
-        let query = Query { create: self.work.created(old.map(|old| old.create)), modify: index, ..asked };
+        let (index, old) = (self.execution.index, self.state.query(id));
+        let query = Query {
+            create: self.execution.create_index_for(old.map(|old| old.create)),
+            modify: index,
+            ..requested
+        };
         let mut record = Vec::new();
         query.write(&mut record);
-        self.drop_query(id);
-        self.state.put(Place::Queries, id, &record);
-        for place in &places {
-            self.state.put(Place::QueriesBy, place, id);
+        self.delete_query(id);
+        self.state.put(TableId::Queries, id, &record);
+        for key in &keys {
+            self.state.put(TableId::QueryIndex, key, id);
         }
-        self.change(Topic::Queries);
+        self.mark_changed(Topic::Queries);
         Ok(())
     }
 
-    pub(super) fn drop_query(&mut self, id: &Id) {
-        let Some(record) = self.state.table(Place::Queries).get(id).map(<[u8]>::to_vec) else { return };
+    pub(super) fn delete_query(&mut self, id: &Id) {
+        let Some(record) = self.state.table(TableId::Queries).get(id).map(<[u8]>::to_vec) else { return };
         let Some(query) = Query::open(&record) else { return };
-        for place in places(id, &query) {
-            self.state.table_mut(Place::QueriesBy).remove(&place);
+        for key in index_keys(id, &query) {
+            self.state.table_mut(TableId::QueryIndex).remove(&key);
         }
-        self.state.table_mut(Place::Queries).remove(id);
-        self.change(Topic::Queries);
+        self.state.table_mut(TableId::Queries).remove(id);
+        self.mark_changed(Topic::Queries);
     }
 
     /// The first query that is bound to this session.
-    pub(super) fn query_of(&self, session: &Id) -> Option<Id> {
-        let place = self.first_below(Place::QueriesBy, &[b"s", &session[..]].concat())?;
-        place.last_chunk().copied()
+    pub(super) fn first_session_query(&self, session: &Id) -> Option<Id> {
+        let key = self.first_key_with_prefix(TableId::QueryIndex, &[b"s", &session[..]].concat())?;
+        key.last_chunk().copied()
     }
 }

@@ -1,7 +1,7 @@
 //! The records in the tables. Only the fields that the realm indexes or compares are typed. The rest is an opaque `body` of JSON
 //! fields written by the door, so the door can add fields without changing the realm.
 
-use super::fields::{Fields, PutFields};
+use super::fields::{FieldReader, FieldWriter};
 
 /// The UUID of a session, query or grant.
 pub type Id = [u8; 16];
@@ -12,29 +12,36 @@ pub struct Entry<'a> {
     pub create: u64,
     pub modify: u64,
     /// How often the key has been locked. Together with the session it distinguishes successive holders.
-    pub lock: u64,
+    pub lock_index: u64,
     pub flags: u64,
     /// The session that holds the lock.
     pub session: Option<Id>,
     pub value: &'a [u8],
 }
 
-/// This bit of the encoded `lock` means that a session's id follows.
-const HELD: u64 = 1 << 63;
+/// This bit of the encoded `lock_index` means that a session's id follows.
+const HAS_SESSION_BIT: u64 = 1 << 63;
 
 impl<'a> Entry<'a> {
     pub fn open(record: &'a [u8]) -> Option<Entry<'a>> {
-        let mut fields = Fields(record);
+        let mut fields = FieldReader(record);
         let (create, modify) = (fields.number()?, fields.number()?);
-        let (lock, flags) = (fields.number()?, fields.number()?);
-        let session = if lock & HELD != 0 { Some(fields.array()?) } else { None };
-        Some(Entry { create, modify, lock: lock & !HELD, flags, session, value: fields.0 })
+        let (lock_index, flags) = (fields.number()?, fields.number()?);
+        let session = if lock_index & HAS_SESSION_BIT != 0 { Some(fields.array()?) } else { None };
+        Some(Entry {
+            create,
+            modify,
+            lock_index: lock_index & !HAS_SESSION_BIT,
+            flags,
+            session,
+            value: fields.0,
+        })
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
         out.put_number(self.create);
         out.put_number(self.modify);
-        out.put_number(self.lock | if self.session.is_some() { HELD } else { 0 });
+        out.put_number(self.lock_index | if self.session.is_some() { HAS_SESSION_BIT } else { 0 });
         out.put_number(self.flags);
         out.extend_from_slice(self.session.as_ref().map_or(&[][..], |id| id));
         out.extend_from_slice(self.value);
@@ -55,10 +62,10 @@ macro_rules! record {
 
         impl<'a> $Name<'a> {
             pub fn open(record: &'a [u8]) -> Option<$Name<'a>> {
-                $Name::take(&mut Fields(record))
+                $Name::take(&mut FieldReader(record))
             }
 
-            pub fn take(fields: &mut Fields<'a>) -> Option<$Name<'a>> {
+            pub fn take(fields: &mut FieldReader<'a>) -> Option<$Name<'a>> {
                 Some($Name {
                     create: fields.number()?,
                     modify: fields.number()?,
@@ -75,7 +82,7 @@ macro_rules! record {
             }
 
             /// Compares all fields except the create and modify indexes.
-            pub fn says_the_same(&self, other: &$Name<'_>) -> bool {
+            pub fn same_content(&self, other: &$Name<'_>) -> bool {
                 $(self.$field == other.$field &&)* self.body == other.body
             }
         }
@@ -117,7 +124,7 @@ record! {
         /// The check turns critical after this many nanoseconds without an update. 0 disables this.
         ttl: number,
         /// The service is deregistered after the check has been critical for this many nanoseconds. 0 disables this.
-        grace: number,
+        deregister_after: number,
         /// The probe's settings in the door's format. Empty if the check is not probed.
         probe: text,
         /// A hash of the service's tags. As in Consul, registering a check again under other tags counts as a change.
@@ -129,13 +136,13 @@ record! {
     Session {
         node: text,
         /// The cluster time of the last renewal.
-        renewed: number,
+        renewed_at: number,
         /// The lifetime after a renewal, in nanoseconds. 0 means unlimited.
-        span: number,
+        ttl: number,
         /// The lock delay: for this many nanoseconds after the session ends, its keys cannot be locked.
-        delay: number,
+        lock_delay: number,
         /// 1 if the session's keys are deleted when it ends, 0 if they are released.
-        deletes: number,
+        delete_keys: number,
         /// The encoded ids of the checks that the session depends on.
         checks: bytes,
     }
@@ -161,7 +168,7 @@ record! {
 
 record! {
     /// The autopilot configuration.
-    Setting {
+    AutopilotConfig {
     }
 }
 
@@ -177,8 +184,8 @@ record! {
 }
 
 impl<'a> Session<'a> {
-    pub fn all_checks(&self) -> impl Iterator<Item = &'a str> {
-        let mut fields = Fields(self.checks);
+    pub fn check_ids(&self) -> impl Iterator<Item = &'a str> {
+        let mut fields = FieldReader(self.checks);
         std::iter::from_fn(move || fields.text())
     }
 }
@@ -190,24 +197,24 @@ record! {
         name: text,
         /// The grant's own encoded rules: see `rules`.
         rules: bytes,
-        /// Concatenated ids.
+        /// The ids of the linked policies, concatenated.
         policies: bytes,
         roles: bytes,
-        /// The times of creation and expiry in milliseconds, by the leader's wall clock. `ends` is 0 without expiry.
-        made: number,
-        ends: number,
-        /// The lifetime in nanoseconds, counted from the cluster time `since`. 0 means unlimited.
-        span: number,
-        since: number,
+        /// The times of creation and expiry in milliseconds, by the leader's wall clock. `expires_ms` is 0 without expiry.
+        created_ms: number,
+        expires_ms: number,
+        /// The lifetime in nanoseconds, counted from the cluster time `issued_at`. 0 means unlimited.
+        ttl: number,
+        issued_at: number,
     }
 }
 
 impl<'a> Grant<'a> {
-    pub fn all_policies(&self) -> impl Iterator<Item = &'a Id> {
+    pub fn policy_ids(&self) -> impl Iterator<Item = &'a Id> {
         self.policies.as_chunks().0.iter()
     }
 
-    pub fn all_roles(&self) -> impl Iterator<Item = &'a Id> {
+    pub fn role_ids(&self) -> impl Iterator<Item = &'a Id> {
         self.roles.as_chunks().0.iter()
     }
 }

@@ -3,44 +3,45 @@
 
 use quorate_state::{Table, Timers};
 
-use super::fields::{Fields, PutFields};
-use super::grants::Kind;
-use super::ops::{GIVEN_UP, NOT_DONE, Op, Verb};
+use super::acl::AclKind;
+use super::execution::Step;
+use super::fields::{FieldReader, FieldWriter};
+use super::ops::{ABORT_RESTORE, CONDITION_FAILED, Op, Verb};
+use super::permissions::ANONYMOUS;
 use super::records::{Check, Coordinate, Node, Service};
-use super::rights::ANONYMOUS;
-use super::tables::Place;
-use super::topics::{Notice, TOPICS, Topic};
-use super::work::Step;
-use super::{Catalog, HOST, SERVERS, State};
+use super::tables::TableId;
+use super::topics::{Notification, TOPIC_COUNT, Topic};
+use super::{Catalog, SERF_CHECK_ID, SERVER_SERVICE, State};
 use crate::reply::{self, Status};
-use crate::{Effects, Flow, Stamp};
+use crate::{ApplyContext, Effects, Progress};
 
 /// The key that holds the id of the current restore.
-const WHO: &[u8; 1] = b"w";
+const RESTORE_ID_KEY: &[u8; 1] = b"w";
 
 /// Operations that register this cluster's servers again.
-fn servers(state: &State) -> Vec<u8> {
+fn server_ops(state: &State) -> Vec<u8> {
     let mut ops = Vec::new();
-    for (node, service) in state.instances(SERVERS).filter(|(_, service)| service.id == SERVERS) {
+    for (node, service) in state.instances(SERVER_SERVICE).filter(|(_, service)| service.id == SERVER_SERVICE)
+    {
         let name = node.name;
         Op::Node(Verb::Set, Node { modify: 0, ..node }).write(&mut ops);
-        if let Some(check) = state.check(name, HOST) {
+        if let Some(check) = state.check(name, SERF_CHECK_ID) {
             Op::Check(Verb::Set, name, Check { modify: 0, ..check }).write(&mut ops);
         }
         Op::Service(Verb::Set, name, Service { modify: 0, ..service }).write(&mut ops);
-        Op::Lives(name).write(&mut ops);
+        Op::ServerAlive(name).write(&mut ops);
         if let Some(coordinate) = state.coordinate(name) {
-            Op::Locate(Coordinate { modify: 0, ..coordinate }).write(&mut ops);
+            Op::SetCoordinate(Coordinate { modify: 0, ..coordinate }).write(&mut ops);
         }
     }
     ops
 }
 
 /// Operations that recreate the built-in policies and the anonymous token, unless the snapshot has them.
-fn built_in(state: &State, index: u64) -> Vec<u8> {
+fn builtin_acl_ops(state: &State, index: u64) -> Vec<u8> {
     let mut ops = Vec::new();
-    Op::At(0, index).write(&mut ops);
-    for kind in [Kind::Policy, Kind::Token] {
+    Op::SetIndexes(0, index).write(&mut ops);
+    for kind in [AclKind::Policy, AclKind::Token] {
         for (id, grant) in state.grants(kind).filter(|(id, _)| id[..15] == [0; 15]) {
             Op::Grant(Verb::Cas, kind, id, grant).write(&mut ops);
         }
@@ -49,119 +50,130 @@ fn built_in(state: &State, index: u64) -> Vec<u8> {
 }
 
 impl Catalog {
-    /// See `ops::STAGE`.
-    pub(super) fn stage(&mut self, payload: &[u8], effects: &mut Effects) {
-        let mut fields = Fields(payload);
-        let (who, nth) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
-        let staged = self.state.table_mut(Place::Staged);
-        if nth == 0 {
+    /// Applies `ops::STAGE_RESTORE`.
+    pub(super) fn stage_restore(&mut self, payload: &[u8], effects: &mut Effects) {
+        let mut fields = FieldReader(payload);
+        let (restore_id, slice_number) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
+        let staged = self.state.table_mut(TableId::RestoreStaging);
+        if slice_number == 0 {
             *staged = Table::new();
-            staged.put(WHO, &who.to_le_bytes());
+            staged.put(RESTORE_ID_KEY, &restore_id.to_le_bytes());
         }
-        let is_theirs = staged.get(WHO) == Some(&who.to_le_bytes()[..]);
-        if is_theirs && nth == GIVEN_UP {
+        let is_current = staged.get(RESTORE_ID_KEY) == Some(&restore_id.to_le_bytes()[..]);
+        if is_current && slice_number == ABORT_RESTORE {
             *staged = Table::new();
-        } else if is_theirs {
-            self.state.put(Place::Staged, &[&b"o"[..], &nth.to_be_bytes()].concat(), fields.0);
+        } else if is_current {
+            self.state.put(
+                TableId::RestoreStaging,
+                &[&b"o"[..], &slice_number.to_be_bytes()].concat(),
+                fields.0,
+            );
         }
         let start = reply::begin(&mut effects.reply);
-        let flags = if is_theirs { 0 } else { NOT_DONE };
+        let flags = if is_current { 0 } else { CONDITION_FAILED };
         reply::finish(&mut effects.reply, start, Status::Ok, flags, self.state.index);
     }
 
-    /// See `ops::RESTORE`. `goes_on` is true after the first turn.
-    pub(super) fn restore_all(&mut self, payload: &[u8], goes_on: bool, effects: &mut Effects) -> Flow {
-        let mut fields = Fields(payload);
-        let (who, last) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
-        if !goes_on {
-            if self.state.table(Place::Staged).get(WHO) != Some(&who.to_le_bytes()[..]) {
-                self.end(effects);
-                reply::bare(&mut effects.reply, Status::Malformed, self.state.index);
-                return Flow::Done;
+    /// Applies `ops::RESTORE`. `is_resumed` is true after the first turn.
+    pub(super) fn restore_all(
+        &mut self,
+        payload: &[u8],
+        is_resumed: bool,
+        effects: &mut Effects,
+    ) -> Progress {
+        let mut fields = FieldReader(payload);
+        let (restore_id, last_index) = (fields.number().unwrap_or(0), fields.number().unwrap_or(0));
+        if !is_resumed {
+            if self.state.table(TableId::RestoreStaging).get(RESTORE_ID_KEY)
+                != Some(&restore_id.to_le_bytes()[..])
+            {
+                self.end_command(effects);
+                reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
+                return Progress::Done;
             }
-            self.keep_before();
+            self.save_state();
             // The index must not go backwards for the clients of either cluster.
-            self.work.restored = self.work.index.max(last.saturating_add(1));
-            let servers = servers(&self.state);
-            let built_in = built_in(&self.state, self.work.restored);
-            let staged = std::mem::take(self.state.table_mut(Place::Staged));
+            self.execution.restored_index = self.execution.index.max(last_index.saturating_add(1));
+            let servers = server_ops(&self.state);
+            let builtins = builtin_acl_ops(&self.state, self.execution.restored_index);
+            let staged = std::mem::take(self.state.table_mut(TableId::RestoreStaging));
             self.state = State { index: self.state.index, ..State::default() };
-            (self.timers, self.beats) = (Timers::default(), Timers::default());
+            (self.timers, self.heartbeats) = (Timers::default(), Timers::default());
             // Steps run in reverse order.
-            self.work.then(Step::Replay { ops: built_in, at: 0 });
-            self.work.then(Step::Staged(staged.into()));
-            self.work.then(Step::Replay { ops: servers, at: 0 });
+            self.execution.push_step(Step::Replay { ops: builtins, offset: 0 });
+            self.execution.push_step(Step::ReplayStaged(staged.into()));
+            self.execution.push_step(Step::Replay { ops: servers, offset: 0 });
         }
-        let mut left = super::work::STEPS;
-        if !self.follow(&mut left) {
-            return Flow::Again;
+        let mut steps_left = super::execution::STEPS_PER_TURN;
+        if !self.run_steps(&mut steps_left) {
+            return Progress::Pending;
         }
-        let index = self.work.restored;
-        self.work.index = index;
-        self.work.changed = true;
-        (self.state.topics, self.state.forgotten) = ([index; TOPICS], index);
-        if !self.state.grants(Kind::Token).any(|(id, _)| id != ANONYMOUS) {
-            self.state.topics[Topic::Bootstrap as usize] = 0; // Without tokens, a new bootstrap must be possible.
+        let index = self.execution.restored_index;
+        self.execution.index = index;
+        self.execution.has_changed = true;
+        (self.state.topic_indexes, self.state.reaped_index) = ([index; TOPIC_COUNT], index);
+        if !self.state.grants(AclKind::Token).any(|(id, _)| id != ANONYMOUS) {
+            self.state.topic_indexes[Topic::Bootstrap as usize] = 0; // Without tokens, a new bootstrap must be possible.
         }
-        self.tell(Notice::All);
-        self.end(effects);
-        reply::bare(&mut effects.reply, Status::Ok, index);
-        Flow::Done
+        self.notify(Notification::All);
+        self.end_command(effects);
+        reply::write_status(&mut effects.reply, Status::Ok, index);
+        Progress::Done
     }
 
     /// Schedules the next staged slice. Returns false if none is left.
-    pub(super) fn take_staged(&mut self, staged: &mut Table) -> bool {
+    pub(super) fn schedule_staged_slice(&mut self, staged: &mut Table) -> bool {
         let Some((key, ops)) = staged.first_from(b"o") else { return false };
         let (key, ops) = (key.to_vec(), ops.to_vec());
         staged.remove(&key);
         if key.starts_with(b"o") {
-            self.work.then(Step::Replay { ops, at: 0 });
+            self.execution.push_step(Step::Replay { ops, offset: 0 });
         }
         true
     }
 
     /// Applies one restored operation. Failures are ignored, such as a lock whose session no longer exists.
-    pub(super) fn replay(&mut self, ops: &[u8], at: &mut usize) -> bool {
-        let mut fields = Fields(&ops[*at..]);
+    pub(super) fn replay(&mut self, ops: &[u8], offset: &mut usize) -> bool {
+        let mut fields = FieldReader(&ops[*offset..]);
         let Some(op) = Op::take(&mut fields) else { return false };
-        *at = ops.len() - fields.0.len();
-        let _ = self.operate(&op, false);
-        self.work.found.clear();
+        *offset = ops.len() - fields.0.len();
+        let _ = self.apply_op(&op, false);
+        self.execution.results.clear();
         true
     }
 }
 
 /// Builds a catalog offline from another system's data.
 #[derive(Default)]
-pub struct Import {
+pub struct CatalogImporter {
     catalog: Catalog,
-    nth: u64,
+    slice_number: u64,
 }
 
-impl Import {
+impl CatalogImporter {
     /// Adds a slice of operations.
-    pub fn take(&mut self, ops: &[u8]) {
+    pub fn add_slice(&mut self, ops: &[u8]) {
         let mut payload = Vec::new();
-        put_stage(&mut payload, 0, self.nth, ops);
-        self.nth += 1;
-        self.catalog.stage(&payload, &mut Effects::default());
+        encode_stage_restore(&mut payload, 0, self.slice_number, ops);
+        self.slice_number += 1;
+        self.catalog.stage_restore(&payload, &mut Effects::default());
     }
 
-    /// `last` is the highest index of the source system.
-    pub fn finish(mut self, last: u64) -> Catalog {
-        let payload = [0, last].map(u64::to_le_bytes).concat();
-        let (mut effects, mut goes_on) = (Effects::default(), false);
-        self.catalog.begin(&Stamp::default());
-        while self.catalog.restore_all(&payload, goes_on, &mut effects) == Flow::Again {
-            goes_on = true;
+    /// `last_index` is the highest index of the source system.
+    pub fn finish(mut self, last_index: u64) -> Catalog {
+        let payload = [0, last_index].map(u64::to_le_bytes).concat();
+        let (mut effects, mut is_resumed) = (Effects::default(), false);
+        self.catalog.begin_command(&ApplyContext::default());
+        while self.catalog.restore_all(&payload, is_resumed, &mut effects) == Progress::Pending {
+            is_resumed = true;
         }
         self.catalog
     }
 }
 
-/// A `STAGE`'s payload.
-pub fn put_stage(out: &mut Vec<u8>, who: u64, nth: u64, ops: &[u8]) {
-    out.put_number(who);
-    out.put_number(nth);
+/// Appends the payload of a `STAGE_RESTORE` command.
+pub fn encode_stage_restore(out: &mut Vec<u8>, restore_id: u64, slice_number: u64, ops: &[u8]) {
+    out.put_number(restore_id);
+    out.put_number(slice_number);
     out.extend_from_slice(ops);
 }

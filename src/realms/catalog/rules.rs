@@ -1,13 +1,13 @@
 //! ACL rules. Each assigns an access level to one resource, or to all resources with a name prefix.
 
-use super::fields::{Fields, PutFields};
+use super::fields::{FieldReader, FieldWriter};
 
 /// A resource type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum On {
+pub enum Resource {
     /// Public information that needs no permission.
-    Nothing,
+    Public,
     // Resources without names.
     Acl,
     Keyring,
@@ -22,29 +22,29 @@ pub enum On {
     Session,
 }
 
-impl On {
-    pub const ALL: [On; 11] = [
-        On::Nothing,
-        On::Acl,
-        On::Keyring,
-        On::Operator,
-        On::Agent,
-        On::Event,
-        On::Key,
-        On::Node,
-        On::Query,
-        On::Service,
-        On::Session,
+impl Resource {
+    pub const ALL: [Resource; 11] = [
+        Resource::Public,
+        Resource::Acl,
+        Resource::Keyring,
+        Resource::Operator,
+        Resource::Agent,
+        Resource::Event,
+        Resource::Key,
+        Resource::Node,
+        Resource::Query,
+        Resource::Service,
+        Resource::Session,
     ];
 
     /// The type's name in policies and error texts.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         ["", "acl", "keyring", "operator", "agent", "event", "key", "node", "query", "service", "session"]
             [self as usize]
     }
 
     pub fn has_names(self) -> bool {
-        self >= On::Agent
+        self >= Resource::Agent
     }
 }
 
@@ -58,7 +58,7 @@ pub enum Access {
 /// A rule's access level, in ascending order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum Word {
+pub enum AccessLevel {
     Read,
     /// For keys only: allows reading and listing.
     List,
@@ -66,84 +66,98 @@ pub enum Word {
     Deny,
 }
 
-impl Word {
-    pub const ALL: [(Word, &str); 4] =
-        [(Word::Read, "read"), (Word::List, "list"), (Word::Write, "write"), (Word::Deny, "deny")];
+impl AccessLevel {
+    pub const ALL: [(AccessLevel, &str); 4] = [
+        (AccessLevel::Read, "read"),
+        (AccessLevel::List, "list"),
+        (AccessLevel::Write, "write"),
+        (AccessLevel::Deny, "deny"),
+    ];
 
     pub fn allows(self, access: Access) -> bool {
-        self == Word::Write || access == Access::ToRead && self != Word::Deny
+        self == AccessLevel::Write || access == Access::ToRead && self != AccessLevel::Deny
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule<'a> {
-    pub on: On,
+    pub resource: Resource,
     pub name: &'a [u8],
     /// The rule matches exactly this name, rather than a prefix.
     pub is_exact: bool,
-    pub word: Word,
+    pub level: AccessLevel,
 }
 
 impl<'a> Rule<'a> {
     pub fn write(&self, out: &mut Vec<u8>) {
-        out.extend([self.on as u8, u8::from(self.is_exact), self.word as u8]);
+        out.extend([self.resource as u8, u8::from(self.is_exact), self.level as u8]);
         out.put_bytes(self.name);
     }
 
     /// Decodes a policy's rules.
-    pub fn all(rules: &'a [u8]) -> impl Iterator<Item = Rule<'a>> + Clone {
-        let mut fields = Fields(rules);
+    pub fn decode_all(rules: &'a [u8]) -> impl Iterator<Item = Rule<'a>> + Clone {
+        let mut fields = FieldReader(rules);
         std::iter::from_fn(move || {
-            let on = *On::ALL.get(usize::from(fields.byte()?))?;
+            let resource = *Resource::ALL.get(usize::from(fields.byte()?))?;
             let is_exact = fields.byte()? == 1;
-            let (word, _) = *Word::ALL.get(usize::from(fields.byte()?))?;
-            Some(Rule { on, name: fields.bytes()?, is_exact, word })
+            let (level, _) = *AccessLevel::ALL.get(usize::from(fields.byte()?))?;
+            Some(Rule { resource, name: fields.bytes()?, is_exact, level })
         })
     }
 
-    fn is_about(&self, on: On, name: &[u8]) -> bool {
-        self.on == on && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
+    fn matches(&self, resource: Resource, name: &[u8]) -> bool {
+        self.resource == resource
+            && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
     }
 
     /// Whether both rules match the same resources, so that only one of them takes effect.
-    fn is_beside(&self, other: &Rule<'_>) -> bool {
-        (self.on, self.name, self.is_exact) == (other.on, other.name, other.is_exact)
+    fn has_same_target(&self, other: &Rule<'_>) -> bool {
+        (self.resource, self.name, self.is_exact) == (other.resource, other.name, other.is_exact)
     }
 }
 
-/// The access level for a name. An exact rule wins, then the longest prefix. Ties are broken by the precedence of `Word`.
-pub fn word_on<'a>(rules: impl Iterator<Item = Rule<'a>>, on: On, name: &[u8]) -> Option<Word> {
-    let fitting = rules.filter(|rule| rule.is_about(on, name));
-    fitting.map(|rule| (rule.is_exact, rule.name.len(), rule.word)).max().map(|(_, _, word)| word)
+/// The access level for a name. An exact rule wins, then the longest prefix. Ties are broken by the precedence of `AccessLevel`.
+pub fn level_for_name<'a>(
+    rules: impl Iterator<Item = Rule<'a>>,
+    resource: Resource,
+    name: &[u8],
+) -> Option<AccessLevel> {
+    let matching = rules.filter(|rule| rule.matches(resource, name));
+    matching.map(|rule| (rule.is_exact, rule.name.len(), rule.level)).max().map(|(_, _, level)| level)
 }
 
 /// The access level for writing a whole prefix. Any effective rule under the prefix that does not allow writing denies it.
-pub fn word_below<'a>(rules: impl Iterator<Item = Rule<'a>> + Clone, on: On, prefix: &[u8]) -> Option<Word> {
-    let mut below = rules.clone().filter(|rule| rule.on == on && rule.name.starts_with(prefix));
-    let writes = |rule: &Rule<'a>| {
-        let same = rules.clone().filter(|other| other.is_beside(rule));
-        same.map(|other| other.word).max() == Some(Word::Write)
+pub fn level_for_prefix<'a>(
+    rules: impl Iterator<Item = Rule<'a>> + Clone,
+    resource: Resource,
+    prefix: &[u8],
+) -> Option<AccessLevel> {
+    let mut nested_rules =
+        rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
+    let allows_write = |rule: &Rule<'a>| {
+        let same_target = rules.clone().filter(|other| other.has_same_target(rule));
+        same_target.map(|other| other.level).max() == Some(AccessLevel::Write)
     };
-    if !below.all(|rule| writes(&rule)) {
-        return Some(Word::Deny);
+    if !nested_rules.all(|rule| allows_write(&rule)) {
+        return Some(AccessLevel::Deny);
     }
-    word_on(rules.filter(|rule| !rule.is_exact), on, prefix)
+    level_for_name(rules.filter(|rule| !rule.is_exact), resource, prefix)
 }
 
 #[cfg(test)]
 mod tests {
-    use Word::*;
+    use AccessLevel::*;
 
     use super::*;
 
-    fn rules<'a>(all: &[(&'a str, bool, Word)]) -> Vec<Rule<'a>> {
-        let rule = |(name, is_exact, word): &(&'a str, bool, Word)| Rule {
-            on: On::Key,
+    fn rules<'a>(specs: &[(&'a str, bool, AccessLevel)]) -> Vec<Rule<'a>> {
+        let rule = |(name, is_exact, level): &(&'a str, bool, AccessLevel)| Rule {
+            resource: Resource::Key,
             name: name.as_bytes(),
             is_exact: *is_exact,
-            word: *word,
+            level: *level,
         };
-        all.iter().map(rule).collect()
+        specs.iter().map(rule).collect()
     }
 
     #[test]
@@ -155,7 +169,7 @@ mod tests {
             ("app/secret/open", true, Read),
             ("app", true, Deny),
         ]);
-        for (name, word) in [
+        for (name, level) in [
             ("x", Read),
             ("app", Deny),
             ("app2", Read),
@@ -165,27 +179,40 @@ mod tests {
             ("app/secret/open", Read),
             ("app/secret/opener", Deny),
         ] {
-            assert_eq!(word_on(rules.iter().copied(), On::Key, name.as_bytes()), Some(word), "{name}");
+            assert_eq!(
+                level_for_name(rules.iter().copied(), Resource::Key, name.as_bytes()),
+                Some(level),
+                "{name}"
+            );
         }
-        assert_eq!(word_on(rules.iter().copied(), On::Node, b"x"), None);
+        assert_eq!(level_for_name(rules.iter().copied(), Resource::Node, b"x"), None);
         rules.extend(self::rules(&[("app/", false, List), ("", false, Deny)]));
-        assert_eq!(word_on(rules.iter().copied(), On::Key, b"app/x"), Some(Write), "the stricter of two");
-        assert_eq!(word_on(rules.iter().copied(), On::Key, b"x"), Some(Deny));
+        assert_eq!(
+            level_for_name(rules.iter().copied(), Resource::Key, b"app/x"),
+            Some(Write),
+            "the stricter of two"
+        );
+        assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, b"x"), Some(Deny));
     }
 
     #[test]
     fn writing_a_tree_needs_permission_on_all_of_it() {
-        let all = rules(&[("app/", false, Write), ("app/x/y", true, Read), ("b/", false, Read)]);
-        let below =
-            |rules: &[Rule<'_>], prefix: &str| word_below(rules.iter().copied(), On::Key, prefix.as_bytes());
-        assert_eq!(below(&all, "app/"), Some(Deny));
-        assert_eq!(below(&all, "app/z"), Some(Write));
-        assert_eq!(below(&all, "b/c"), Some(Read));
-        assert_eq!(below(&all, "c"), None);
-        let more = [&all[..], &rules(&[("app/x/y", true, Write)])].concat();
-        assert_eq!(below(&more, "app/"), Some(Write), "another policy allows what that rule does not");
-        let denied = [&more[..], &rules(&[("app/x/y", true, Deny)])].concat();
-        assert_eq!(below(&denied, "app/"), Some(Deny));
+        let base_rules = rules(&[("app/", false, Write), ("app/x/y", true, Read), ("b/", false, Read)]);
+        let prefix_level = |rules: &[Rule<'_>], prefix: &str| {
+            level_for_prefix(rules.iter().copied(), Resource::Key, prefix.as_bytes())
+        };
+        assert_eq!(prefix_level(&base_rules, "app/"), Some(Deny));
+        assert_eq!(prefix_level(&base_rules, "app/z"), Some(Write));
+        assert_eq!(prefix_level(&base_rules, "b/c"), Some(Read));
+        assert_eq!(prefix_level(&base_rules, "c"), None);
+        let with_write = [&base_rules[..], &rules(&[("app/x/y", true, Write)])].concat();
+        assert_eq!(
+            prefix_level(&with_write, "app/"),
+            Some(Write),
+            "another policy allows what that rule does not"
+        );
+        let with_deny = [&with_write[..], &rules(&[("app/x/y", true, Deny)])].concat();
+        assert_eq!(prefix_level(&with_deny, "app/"), Some(Deny));
     }
 
     #[test]
@@ -193,6 +220,6 @@ mod tests {
         let rules = rules(&[("a", false, Read), ("", true, Deny)]);
         let mut bytes = Vec::new();
         rules.iter().for_each(|rule| rule.write(&mut bytes));
-        assert_eq!(Rule::all(&bytes).collect::<Vec<_>>(), rules);
+        assert_eq!(Rule::decode_all(&bytes).collect::<Vec<_>>(), rules);
     }
 }

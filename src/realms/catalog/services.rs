@@ -1,213 +1,224 @@
 //! Operations on service instances and checks.
 
-use quorate_base::sum::hash64;
+use quorate_base::checksum::hash64;
 
-use super::ops::{Found, Verb};
+use super::execution::{OpError, OpOutcome, Step};
+use super::ops::{OpResult, Verb};
 use super::records::{CRITICAL, Check, Service};
 use super::state::topic_key;
-use super::tables::{Place, is_name, key};
-use super::topics::{Notice, Topic};
-use super::work::{Done, Refusal, Step};
-use super::{Catalog, SERVERS};
+use super::tables::{TableId, is_valid_name, key};
+use super::topics::{Notification, Topic};
+use super::{Catalog, SERVER_SERVICE};
 
 impl Catalog {
-    pub(super) fn on_service(&mut self, verb: Verb, node: &str, asked: Service<'_>) -> Done {
-        let modified = self.state.service(node, asked.id).map(|old| old.modify);
+    pub(super) fn apply_service_op(&mut self, verb: Verb, node: &str, requested: Service<'_>) -> OpOutcome {
+        let modify_index = self.state.service(node, requested.id).map(|old| old.modify);
         match verb {
-            Verb::Set => self.put_service(node, asked)?,
-            Verb::Cas if modified.unwrap_or(0) == asked.modify => self.put_service(node, asked)?,
+            Verb::Set => self.put_service(node, requested)?,
+            Verb::Cas if modify_index.unwrap_or(0) == requested.modify => {
+                self.put_service(node, requested)?
+            }
             Verb::Delete => {
-                self.drop_service(node, asked.id);
+                self.delete_service(node, requested.id);
                 return Ok(true);
             }
             Verb::DeleteCas => {
-                let is_it = modified == Some(asked.modify);
-                if is_it {
-                    self.drop_service(node, asked.id);
+                let is_match = modify_index == Some(requested.modify);
+                if is_match {
+                    self.delete_service(node, requested.id);
                 }
-                return Ok(is_it);
+                return Ok(is_match);
             }
             _ => return Ok(false),
         }
-        if let Some(service) = self.state.service(node, asked.id) {
-            Found::Service(service).write(&mut self.work.found);
+        if let Some(service) = self.state.service(node, requested.id) {
+            OpResult::Service(service).write(&mut self.execution.results);
         }
         Ok(true)
     }
 
-    fn put_service(&mut self, node: &str, asked: Service<'_>) -> Result<(), Refusal> {
-        if asked.name.is_empty() || ![asked.name, asked.id].into_iter().all(is_name) {
+    fn put_service(&mut self, node: &str, requested: Service<'_>) -> Result<(), OpError> {
+        if requested.name.is_empty() || ![requested.name, requested.id].into_iter().all(is_valid_name) {
             return Err("Must provide service name (Service.Service)".into());
         }
         if self.state.node(node).is_none() {
             return Err("Missing node registration".into());
         }
-        let place = key(&[node, asked.id]);
-        let old = self.state.table(Place::Services).get(&place).map(<[u8]>::to_vec);
+        let table_key = key(&[node, requested.id]);
+        let old = self.state.table(TableId::Services).get(&table_key).map(<[u8]>::to_vec);
         let old = old.as_deref().and_then(Service::open);
-        if old.is_some_and(|old| old.says_the_same(&asked)) {
+        if old.is_some_and(|old| old.same_content(&requested)) {
             return Ok(());
         }
-        let index = self.work.index;
-        let service =
-            Service { create: self.work.created(old.map(|old| old.create)), modify: index, ..asked };
+        let index = self.execution.index;
+        let service = Service {
+            create: self.execution.create_index_for(old.map(|old| old.create)),
+            modify: index,
+            ..requested
+        };
         let mut record = Vec::new();
         service.write(&mut record);
-        self.state.put(Place::Services, &place, &record);
+        self.state.put(TableId::Services, &table_key, &record);
         if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(service.name)) {
-            self.forget_instance(node, &old);
+            self.unindex_instance(node, &old);
         }
-        self.state.put(Place::Instances, &key(&[service.name, node, service.id]), &[]);
-        self.touch_named(b's', service.name);
-        self.change_services(node);
+        self.state.put(TableId::Instances, &key(&[service.name, node, service.id]), &[]);
+        self.mark_named_changed(b's', service.name);
+        self.mark_services_changed(node);
         Ok(())
     }
 
     /// A change to a service also wakes queries on nodes.
-    fn change_services(&mut self, node: &str) {
-        self.change(Topic::Services);
-        self.change(Topic::Nodes);
-        self.touch_named(b'n', node);
+    fn mark_services_changed(&mut self, node: &str) {
+        self.mark_changed(Topic::Services);
+        self.mark_changed(Topic::Nodes);
+        self.mark_named_changed(b'n', node);
     }
 
-    fn forget_instance(&mut self, node: &str, service: &Service<'_>) {
-        let instances = self.state.table_mut(Place::Instances);
+    fn unindex_instance(&mut self, node: &str, service: &Service<'_>) {
+        let instances = self.state.table_mut(TableId::Instances);
         instances.remove(&key(&[service.name, node, service.id]));
-        let start = key(&[service.name, ""]);
-        if instances.first_from(&start).is_some_and(|(found, _)| found.starts_with(&start)) {
-            return self.touch_named(b's', service.name);
+        let prefix = key(&[service.name, ""]);
+        if instances.first_from(&prefix).is_some_and(|(found_key, _)| found_key.starts_with(&prefix)) {
+            return self.mark_named_changed(b's', service.name);
         }
-        self.state.table_mut(Place::Topics).remove(&topic_key(b's', service.name));
-        self.change(Topic::ServicesGone);
-        self.tell(Notice::Service(&key(&[service.name])));
+        self.state.table_mut(TableId::Topics).remove(&topic_key(b's', service.name));
+        self.mark_changed(Topic::ServiceDeleted);
+        self.notify(Notification::Service(&key(&[service.name])));
     }
 
     /// Deletes a service. Later steps delete its checks.
-    pub(super) fn drop_service(&mut self, node: &str, id: &str) {
-        let place = key(&[node, id]);
-        let record = self.state.table(Place::Services).get(&place).map(<[u8]>::to_vec);
+    pub(super) fn delete_service(&mut self, node: &str, id: &str) {
+        let table_key = key(&[node, id]);
+        let record = self.state.table(TableId::Services).get(&table_key).map(<[u8]>::to_vec);
         let Some(service) = record.as_deref().and_then(Service::open) else { return };
-        self.state.table_mut(Place::Services).remove(&place);
-        self.forget_instance(node, &service);
-        if service.id == SERVERS {
-            self.forget_server(node);
+        self.state.table_mut(TableId::Services).remove(&table_key);
+        self.unindex_instance(node, &service);
+        if service.id == SERVER_SERVICE {
+            self.stop_server_timer(node);
         }
         if self.state.node(node).is_some() {
-            self.change_services(node);
+            self.mark_services_changed(node);
         } else {
-            self.change(Topic::Services);
+            self.mark_changed(Topic::Services);
         }
-        self.work.then(Step::DropChecks { node: node.into(), start: key(&[node, id, ""]) });
+        self.execution.push_step(Step::DeleteChecks { node: node.into(), prefix: key(&[node, id, ""]) });
     }
 
-    pub(super) fn on_check(&mut self, verb: Verb, node: &str, asked: Check<'_>) -> Done {
-        let modified = self.state.check(node, asked.id).map(|old| old.modify);
+    pub(super) fn apply_check_op(&mut self, verb: Verb, node: &str, requested: Check<'_>) -> OpOutcome {
+        let modify_index = self.state.check(node, requested.id).map(|old| old.modify);
         match verb {
-            Verb::Set => self.set_check(node, asked)?,
-            Verb::Cas if modified.unwrap_or(0) == asked.modify => self.set_check(node, asked)?,
+            Verb::Set => self.set_check(node, requested)?,
+            Verb::Cas if modify_index.unwrap_or(0) == requested.modify => self.set_check(node, requested)?,
             Verb::Delete => {
-                self.drop_check(node, asked.id);
+                self.delete_check(node, requested.id);
                 return Ok(true);
             }
             Verb::DeleteCas => {
-                let is_it = modified == Some(asked.modify);
-                if is_it {
-                    self.drop_check(node, asked.id);
+                let is_match = modify_index == Some(requested.modify);
+                if is_match {
+                    self.delete_check(node, requested.id);
                 }
-                return Ok(is_it);
+                return Ok(is_match);
             }
             _ => return Ok(false),
         }
-        if let Some(check) = self.state.check(node, asked.id) {
+        if let Some(check) = self.state.check(node, requested.id) {
             let service = self.state.service(node, check.service).unwrap_or_default();
-            Found::Check(node, check, service).write(&mut self.work.found);
+            OpResult::Check(node, check, service).write(&mut self.execution.results);
         }
         Ok(true)
     }
 
     /// Updates a check's status and output. Returns false if the check does not exist.
-    pub(super) fn set_status(&mut self, node: &str, asked: Check<'_>) -> Done {
-        let record = self.state.table(Place::Checks).get(&key(&[node, asked.id])).map(<[u8]>::to_vec);
+    pub(super) fn set_status(&mut self, node: &str, requested: Check<'_>) -> OpOutcome {
+        let record = self.state.table(TableId::Checks).get(&key(&[node, requested.id])).map(<[u8]>::to_vec);
         let Some(old) = record.as_deref().and_then(Check::open) else { return Ok(false) };
-        self.set_check(node, Check { status: asked.status, output: asked.output, ..old })?;
+        self.set_check(node, Check { status: requested.status, output: requested.output, ..old })?;
         Ok(true)
     }
 
     /// Writes a check for a client and restarts its TTL.
-    fn set_check(&mut self, node: &str, asked: Check<'_>) -> Result<(), Refusal> {
-        let is_other = |old: Check<'_>| old.status != asked.status;
-        let is_news = !asked.probe.is_empty() && self.state.check(node, asked.id).is_some_and(is_other);
-        self.put_check(node, asked)?;
-        if is_news {
-            self.change(Topic::Probes); // The probing server writes only changes, so it must learn of this one.
+    fn set_check(&mut self, node: &str, requested: Check<'_>) -> Result<(), OpError> {
+        let status_differs = |old: Check<'_>| old.status != requested.status;
+        let status_changed =
+            !requested.probe.is_empty() && self.state.check(node, requested.id).is_some_and(status_differs);
+        self.put_check(node, requested)?;
+        if status_changed {
+            self.mark_changed(Topic::Probes); // The probing server writes only changes, so it must learn of this one.
         }
-        self.await_refresh(node, &asked);
+        self.restart_check_ttl(node, &requested);
         Ok(())
     }
 
-    pub(super) fn put_check(&mut self, node: &str, asked: Check<'_>) -> Result<(), Refusal> {
-        if asked.id.is_empty() || ![asked.id, asked.service].into_iter().all(is_name) {
+    pub(super) fn put_check(&mut self, node: &str, requested: Check<'_>) -> Result<(), OpError> {
+        if requested.id.is_empty() || ![requested.id, requested.service].into_iter().all(is_valid_name) {
             return Err("Must provide a check's id".into());
         }
         if self.state.node(node).is_none() {
             return Err("Missing node registration".into());
         }
-        let service = self.state.service(node, asked.service);
-        if !asked.service.is_empty() && service.is_none() {
+        let service = self.state.service(node, requested.service);
+        if !requested.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
-        let asked = Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..asked };
-        if asked.status == CRITICAL {
-            self.work.then(Step::EndBound(key(&[node, asked.id, ""])));
+        let requested =
+            Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..requested };
+        if requested.status == CRITICAL {
+            self.execution.push_step(Step::InvalidateSessions(key(&[node, requested.id, ""])));
         }
-        let place = key(&[node, asked.id]);
-        let old = self.state.table(Place::Checks).get(&place).map(<[u8]>::to_vec);
+        let table_key = key(&[node, requested.id]);
+        let old = self.state.table(TableId::Checks).get(&table_key).map(<[u8]>::to_vec);
         let old = old.as_deref().and_then(Check::open);
-        if old.is_some_and(|old| old.says_the_same(&asked)) {
+        if old.is_some_and(|old| old.same_content(&requested)) {
             return Ok(());
         }
-        let index = self.work.index;
-        let check = Check { create: self.work.created(old.map(|old| old.create)), modify: index, ..asked };
+        let index = self.execution.index;
+        let check = Check {
+            create: self.execution.create_index_for(old.map(|old| old.create)),
+            modify: index,
+            ..requested
+        };
         let mut record = Vec::new();
         check.write(&mut record);
-        self.state.put(Place::Checks, &place, &record);
+        self.state.put(TableId::Checks, &table_key, &record);
         if let Some(old) = old {
-            self.state.table_mut(Place::ChecksOf).remove(&key(&[node, old.service, old.id]));
+            self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, old.service, old.id]));
         }
-        self.state.put(Place::ChecksOf, &key(&[node, check.service, check.id]), &[]);
-        self.change(Topic::Checks);
-        self.touch_checked(node, check.service);
-        self.bear(node, &check);
+        self.state.put(TableId::ChecksByService, &key(&[node, check.service, check.id]), &[]);
+        self.mark_changed(Topic::Checks);
+        self.mark_check_changed(node, check.service);
+        self.update_deregister_timer(node, &check);
         if old.map_or("", |old| old.probe) != check.probe {
-            self.change(Topic::Probes);
+            self.mark_changed(Topic::Probes);
         }
         Ok(())
     }
 
     /// Wakes queries on the services that a check affects: its own, or all on the node.
-    fn touch_checked(&mut self, node: &str, service: &str) {
+    fn mark_check_changed(&mut self, node: &str, service: &str) {
         if service.is_empty() {
-            return self.work.touch_services(node);
+            return self.execution.notify_services(node);
         }
         // The service no longer exists if the check is being deleted with it.
         let name = self.state.service(node, service).map(|service| service.name.to_string());
         if let Some(name) = name {
-            self.touch_named(b's', &name);
+            self.mark_named_changed(b's', &name);
         }
     }
 
-    pub(super) fn drop_check(&mut self, node: &str, id: &str) {
-        let place = key(&[node, id]);
-        let record = self.state.table(Place::Checks).get(&place).map(<[u8]>::to_vec);
+    pub(super) fn delete_check(&mut self, node: &str, id: &str) {
+        let table_key = key(&[node, id]);
+        let record = self.state.table(TableId::Checks).get(&table_key).map(<[u8]>::to_vec);
         let Some(check) = record.as_deref().and_then(Check::open) else { return };
-        self.state.table_mut(Place::Checks).remove(&place);
-        self.state.table_mut(Place::ChecksOf).remove(&key(&[node, check.service, id]));
-        self.work.then(Step::EndBound(key(&[node, id, ""])));
-        self.forget_beats(node, id);
+        self.state.table_mut(TableId::Checks).remove(&table_key);
+        self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, check.service, id]));
+        self.execution.push_step(Step::InvalidateSessions(key(&[node, id, ""])));
+        self.stop_check_timers(node, id);
         if !check.probe.is_empty() {
-            self.change(Topic::Probes);
+            self.mark_changed(Topic::Probes);
         }
-        self.change(Topic::Checks);
-        self.touch_checked(node, check.service);
+        self.mark_changed(Topic::Checks);
+        self.mark_check_changed(node, check.service);
     }
 }

@@ -1,108 +1,114 @@
 //! Sessions, which hold locks on keys. A session ends when its node is deleted, one of its checks fails, or it is not renewed in
 //! time.
 //!
-//! Renewals and expiries are both commands. An expiry names the last renewal that the leader knew and has no effect after a newer
-//! one, so an acknowledged renewal is never lost.
+//! Renewals and expiries are both commands. An expiry carries the time of the last renewal that the leader knew of, and has no
+//! effect after a newer renewal. An acknowledged renewal is therefore never lost.
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
 
 use super::Catalog;
-use super::fields::{Fields, PutFields};
-use super::grants::Kind;
+use super::acl::AclKind;
+use super::errors::format_uuid;
+use super::execution::{OpOutcome, Step, session_timer_id};
+use super::fields::{FieldReader, FieldWriter};
 use super::ops::Op;
+use super::permissions::Caller;
 use super::records::{CRITICAL, Id, Session};
-use super::refusals::uuid;
-use super::rights::By;
-use super::tables::{Place, key};
+use super::tables::{TableId, key};
 use super::topics::Topic;
-use super::work::{Done, Step, timer};
 use crate::reply::{self, Status};
-use crate::{Effects, Flow};
+use crate::{Effects, Progress};
 
-/// The key in `Bound` that ties a session to a check, or to the node if `check` is empty.
-fn bound(node: &str, check: &str, id: &Id) -> Vec<u8> {
+/// The key in `SessionBindings` that ties a session to a check, or to the node if `check` is empty.
+fn binding_key(node: &str, check: &str, id: &Id) -> Vec<u8> {
     [&key(&[node, check, ""])[..], id].concat()
 }
 
 impl Catalog {
-    pub(super) fn open_session(&mut self, id: Id, asked: Session<'_>) -> Done {
-        if self.state.has_half(&id) {
-            return Err(format!("the id {} is taken", uuid(&id)));
+    pub(super) fn create_session(&mut self, id: Id, requested: Session<'_>) -> OpOutcome {
+        if self.state.has_id_prefix(&id) {
+            return Err(format!("the id {} is taken", format_uuid(&id)));
         }
-        if self.state.node(asked.node).is_none() {
+        if self.state.node(requested.node).is_none() {
             return Err("Missing node registration".into());
         }
-        for check in asked.all_checks() {
-            let found = self.state.check(asked.node, check);
-            let found = found.ok_or_else(|| format!("Missing check '{check}' registration"))?;
-            if found.status == CRITICAL {
+        for check in requested.check_ids() {
+            let stored_check = self.state.check(requested.node, check);
+            let stored_check = stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;
+            if stored_check.status == CRITICAL {
                 return Err(format!("Check '{check}' is in critical state"));
             }
         }
         let session = Session {
-            create: self.work.created(None),
-            modify: self.work.index,
-            renewed: self.work.now.0,
-            ..asked
+            create: self.execution.create_index_for(None),
+            modify: self.execution.index,
+            renewed_at: self.execution.now.0,
+            ..requested
         };
         self.put_session(&id, &session);
-        for check in std::iter::once("").chain(asked.all_checks()) {
-            self.state.put(Place::Bound, &bound(asked.node, check, &id), &[]);
+        for check in std::iter::once("").chain(requested.check_ids()) {
+            self.state.put(TableId::SessionBindings, &binding_key(requested.node, check, &id), &[]);
         }
-        if asked.span > 0 {
-            self.work.timers.push((id, Nanos(asked.span)));
+        if requested.ttl > 0 {
+            self.execution.timers.push((id, Nanos(requested.ttl)));
         }
-        self.change(Topic::Sessions);
-        self.work.found.extend_from_slice(&id);
+        self.mark_changed(Topic::Sessions);
+        self.execution.results.extend_from_slice(&id);
         Ok(true)
     }
 
     fn put_session(&mut self, id: &Id, session: &Session<'_>) {
         let mut record = Vec::new();
         session.write(&mut record);
-        self.state.put(Place::Sessions, id, &record);
+        self.state.put(TableId::Sessions, id, &record);
     }
 
     /// Deletes a session. Later steps release its locks and delete its queries.
-    pub(super) fn end_session(&mut self, id: &Id) {
-        let Some(record) = self.state.table(Place::Sessions).get(id).map(<[u8]>::to_vec) else { return };
+    pub(super) fn destroy_session(&mut self, id: &Id) {
+        let Some(record) = self.state.table(TableId::Sessions).get(id).map(<[u8]>::to_vec) else { return };
         let Some(session) = Session::open(&record) else { return };
         let state = &mut self.state;
-        state.table_mut(Place::Sessions).remove(id);
-        for check in std::iter::once("").chain(session.all_checks()) {
-            state.table_mut(Place::Bound).remove(&bound(session.node, check, id));
+        state.table_mut(TableId::Sessions).remove(id);
+        for check in std::iter::once("").chain(session.check_ids()) {
+            state.table_mut(TableId::SessionBindings).remove(&binding_key(session.node, check, id));
         }
-        self.work.timers.push((*id, Nanos(0)));
-        if self.query_of(id).is_some() {
-            self.work.then(Step::DropQueries(*id));
+        self.execution.timers.push((*id, Nanos(0)));
+        if self.first_session_query(id).is_some() {
+            self.execution.push_step(Step::DeleteQueries(*id));
         }
         if !planted::is(Bug::KeepLocks) {
-            self.work.then(Step::LetGo { id: *id, delay: session.delay, deletes: session.deletes == 1 });
+            self.execution.push_step(Step::ReleaseLocks {
+                id: *id,
+                lock_delay: session.lock_delay,
+                delete_keys: session.delete_keys == 1,
+            });
         }
-        self.change(Topic::Sessions);
+        self.mark_changed(Topic::Sessions);
     }
 
-    /// See `ops::RENEW`.
+    /// Applies `ops::RENEW`.
     pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, effects: &mut Effects) {
         let start = reply::begin(&mut effects.reply);
-        let mut fields = Fields(payload);
-        while let Some((by, id)) = By::take(&mut fields).zip(fields.array()) {
-            let record = self.state.table(Place::Sessions).get(&id).map(<[u8]>::to_vec);
+        let mut fields = FieldReader(payload);
+        while let Some((caller, id)) = Caller::take(&mut fields).zip(fields.array()) {
+            let record = self.state.table(TableId::Sessions).get(&id).map(<[u8]>::to_vec);
             let Some(session) = record.as_deref().and_then(Session::open) else {
                 effects.reply.push(0);
                 continue;
             };
             // Renewing a session needs the same permission as destroying it.
-            let rights = self.state.rights(by);
-            if let Err(why) = rights.and_then(|rights| self.state.judge(&rights, &Op::End(id))) {
+            let authorizer = self.state.authorizer(caller);
+            if let Err(error) =
+                authorizer.and_then(|authorizer| self.state.authorize(&authorizer, &Op::DestroySession(id)))
+            {
                 effects.reply.push(2);
-                effects.reply.put_text(&why);
+                effects.reply.put_text(&error);
                 continue;
             }
-            let session = Session { renewed: now.0, ..session };
+            let session = Session { renewed_at: now.0, ..session };
             self.put_session(&id, &session);
-            self.restart(&id, &session);
+            self.restart_session_timer(&id, &session);
             effects.reply.push(1);
             session.write(&mut effects.reply);
         }
@@ -110,40 +116,44 @@ impl Catalog {
         reply::finish(&mut effects.reply, start, Status::Ok, 0, self.state.index);
     }
 
-    fn restart(&mut self, id: &Id, session: &Session<'_>) {
-        if session.span > 0 && !self.timers.touch(timer(id), Nanos(session.renewed)) {
+    fn restart_session_timer(&mut self, id: &Id, session: &Session<'_>) {
+        if session.ttl > 0 && !self.timers.renew(session_timer_id(id), Nanos(session.renewed_at)) {
             // The expiry was already proposed, but this renewal voids it.
-            self.timers.set(timer(id), Nanos(session.span), Nanos(session.renewed));
+            self.timers.set(session_timer_id(id), Nanos(session.ttl), Nanos(session.renewed_at));
         }
     }
 
-    /// See `ops::EXPIRE`.
-    pub(super) fn expire(&mut self, payload: &[u8], effects: &mut Effects) -> Flow {
-        let mut fields = Fields(payload);
-        if let (Some(id), Some(seen)) = (fields.array(), fields.number()) {
-            let record = self.state.table(Place::Sessions).get(&id).map(<[u8]>::to_vec);
+    /// Applies `ops::EXPIRE`.
+    pub(super) fn expire(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+        let mut fields = FieldReader(payload);
+        if let (Some(id), Some(last_renewal)) = (fields.array(), fields.number()) {
+            let record = self.state.table(TableId::Sessions).get(&id).map(<[u8]>::to_vec);
             if let Some(session) = record.as_deref().and_then(Session::open) {
-                if session.renewed != seen {
-                    self.restart(&id, &session);
+                if session.renewed_at != last_renewal {
+                    self.restart_session_timer(&id, &session);
                 } else {
-                    self.keep_before();
-                    self.end_session(&id);
+                    self.save_state();
+                    self.destroy_session(&id);
                 }
-            } else if self.state.grant(Kind::Token, &id).is_some_and(|token| token.since == seen) {
-                self.drop_grant(Kind::Token, &id);
+            } else if self
+                .state
+                .grant(AclKind::Token, &id)
+                .is_some_and(|token| token.issued_at == last_renewal)
+            {
+                self.delete_grant(AclKind::Token, &id);
             }
         }
         self.finish(effects)
     }
 
     /// The payload of the `EXPIRE` command for an expired timer.
-    pub(super) fn expiry(&self, timer: u64) -> Option<Vec<u8>> {
-        let half = timer.to_be_bytes();
-        let found = self.state.table(Place::Sessions).first_from(&half);
-        if let Some((id, record)) = found.filter(|(id, _)| id.starts_with(&half)) {
-            return Some([&id.to_vec()[..], &Session::open(record)?.renewed.to_le_bytes()].concat());
+    pub(super) fn expire_payload(&self, timer: u64) -> Option<Vec<u8>> {
+        let id_prefix = timer.to_be_bytes();
+        let entry = self.state.table(TableId::Sessions).first_from(&id_prefix);
+        if let Some((id, record)) = entry.filter(|(id, _)| id.starts_with(&id_prefix)) {
+            return Some([&id.to_vec()[..], &Session::open(record)?.renewed_at.to_le_bytes()].concat());
         }
-        let (id, token) = self.state.token_from(&half)?;
-        Some([&id[..], &token.since.to_le_bytes()].concat())
+        let (id, token) = self.state.token_by_id_prefix(&id_prefix)?;
+        Some([&id[..], &token.issued_at.to_le_bytes()].concat())
     }
 }

@@ -4,22 +4,22 @@ use std::ops::Bound;
 
 use quorate_state::{KeyTooLong, Table, TableKey};
 
-use super::fields::{Fields, PutFields};
-use super::keys::grave;
-use super::numbered;
-use super::records::{Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session, Setting};
-use super::tables::{PLACES, Place, key};
-use super::topics::{TOPICS, Topic};
+use super::dual_index;
+use super::fields::{FieldReader, FieldWriter};
+use super::keys::tombstone_key;
+use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session};
+use super::tables::{TABLE_COUNT, TableId, key};
+use super::topics::{TOPIC_COUNT, Topic};
 
 #[derive(Default)]
 pub struct State {
-    pub(super) tables: [Table; PLACES],
+    pub(super) tables: [Table; TABLE_COUNT],
     /// The index of the last command that changed anything.
     pub(super) index: u64,
     /// The index of each fixed topic's last change.
-    pub(super) topics: [u64; TOPICS],
+    pub(super) topic_indexes: [u64; TOPIC_COUNT],
     /// Tombstones up to this index have been discarded, so no key listing reports a lower index.
-    pub(super) forgotten: u64,
+    pub(super) reaped_index: u64,
     /// Set if the running operation could not write a record. The operation then fails, and its command rolls back.
     pub(super) write_error: Option<KeyTooLong>,
 }
@@ -36,25 +36,25 @@ impl State {
         State { tables: self.tables.each_ref().map(Table::view), ..*self }
     }
 
-    /// Returns to a view that the current command has taken.
+    /// Rolls back to a view that the current command has taken.
     pub(super) fn roll_back(&mut self, view: &State) {
-        let State { tables, index, topics, forgotten, write_error: _ } = view;
+        let State { tables, index, topic_indexes, reaped_index, write_error: _ } = view;
         self.tables.iter_mut().zip(tables).for_each(|(table, view)| table.roll_back(view));
-        (self.index, self.topics, self.forgotten) = (*index, *topics, *forgotten);
+        (self.index, self.topic_indexes, self.reaped_index) = (*index, *topic_indexes, *reaped_index);
     }
 
-    pub fn table(&self, place: Place) -> &Table {
-        &self.tables[place as usize]
+    pub fn table(&self, table_id: TableId) -> &Table {
+        &self.tables[table_id as usize]
     }
 
-    pub(super) fn table_mut(&mut self, place: Place) -> &mut Table {
-        &mut self.tables[place as usize]
+    pub(super) fn table_mut(&mut self, table_id: TableId) -> &mut Table {
+        &mut self.tables[table_id as usize]
     }
 
     /// Writes a record, or sets `write_error`.
-    pub(super) fn put(&mut self, place: Place, key: &[u8], value: &[u8]) {
+    pub(super) fn put(&mut self, table_id: TableId, key: &[u8], value: &[u8]) {
         match TableKey::new(key) {
-            Ok(key) => _ = self.table_mut(place).put(key, value),
+            Ok(key) => _ = self.table_mut(table_id).put(key, value),
             Err(error) => self.write_error = Some(error),
         }
     }
@@ -64,76 +64,79 @@ impl State {
     }
 
     /// The numbers of nodes, service instances, sessions and keys.
-    pub fn sizes(&self) -> [u64; 4] {
-        [Place::Nodes, Place::Services, Place::Sessions, Place::Keys].map(|place| self.table(place).len())
+    pub fn counts(&self) -> [u64; 4] {
+        [TableId::Nodes, TableId::Services, TableId::Sessions, TableId::Keys]
+            .map(|table_id| self.table(table_id).len())
     }
 
     /// The index of the topic's last change.
-    pub fn changed(&self, topic: Topic) -> u64 {
-        self.topics[topic as usize]
+    pub fn topic_index(&self, topic: Topic) -> u64 {
+        self.topic_indexes[topic as usize]
     }
 
-    pub fn service_changed(&self, name: &str) -> u64 {
-        self.named(b's', name).unwrap_or_else(|| self.unknown_service(&[Topic::Nodes, Topic::Services]))
+    pub fn service_index(&self, name: &str) -> u64 {
+        self.named_topic_index(b's', name)
+            .unwrap_or_else(|| self.missing_service_index(&[Topic::Nodes, Topic::Services]))
     }
 
     /// The index of the last change to a service's instances or their health.
-    pub fn health_changed(&self, name: &str) -> u64 {
-        let tables = [Topic::Nodes, Topic::Services, Topic::Checks];
-        self.named(b's', name).unwrap_or_else(|| self.unknown_service(&tables))
+    pub fn health_index(&self, name: &str) -> u64 {
+        let topics = [Topic::Nodes, Topic::Services, Topic::Checks];
+        self.named_topic_index(b's', name).unwrap_or_else(|| self.missing_service_index(&topics))
     }
 
-    /// The index for a service without instances: the last removal of any service, or else the last change to `tables`.
-    fn unknown_service(&self, tables: &[Topic]) -> u64 {
-        let changed = || tables.iter().map(|&topic| self.changed(topic)).max().unwrap_or(0);
-        Some(self.changed(Topic::ServicesGone)).filter(|&gone| gone > 0).unwrap_or_else(changed)
+    /// The index for a service without instances. It is the last removal of any service, or else the last change to `topics`.
+    fn missing_service_index(&self, topics: &[Topic]) -> u64 {
+        let max_index = || topics.iter().map(|&topic| self.topic_index(topic)).max().unwrap_or(0);
+        Some(self.topic_index(Topic::ServiceDeleted)).filter(|&index| index > 0).unwrap_or_else(max_index)
     }
 
-    pub fn node_changed(&self, name: &str) -> u64 {
-        self.named(b'n', name).unwrap_or_else(|| self.changed(Topic::NodesGone))
+    pub fn node_index(&self, name: &str) -> u64 {
+        self.named_topic_index(b'n', name).unwrap_or_else(|| self.topic_index(Topic::NodeDeleted))
     }
 
-    fn named(&self, tag: u8, name: &str) -> Option<u64> {
-        let found = self.table(Place::Topics).get(&topic_key(tag, name))?;
-        found.try_into().map(u64::from_le_bytes).ok()
+    fn named_topic_index(&self, tag: u8, name: &str) -> Option<u64> {
+        let value = self.table(TableId::Topics).get(&topic_key(tag, name))?;
+        value.try_into().map(u64::from_le_bytes).ok()
     }
 
-    /// The index of the last deletion under a prefix. It is at least `forgotten`.
-    pub fn deleted_below(&self, prefix: &[u8]) -> u64 {
-        let graves = [true, false]
-            .map(|is_tree| numbered::largest(self.table(Place::Graves), &grave(prefix, is_tree)));
-        graves[0].max(graves[1]).max(self.forgotten)
+    /// The index of the last deletion under a prefix. It is at least `reaped_index`.
+    pub fn tombstone_index(&self, prefix: &[u8]) -> u64 {
+        let indexes = [true, false].map(|is_tree| {
+            dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree))
+        });
+        indexes[0].max(indexes[1]).max(self.reaped_index)
     }
 
     /// Tombstones up to this index may have been discarded.
-    pub fn forgotten(&self) -> u64 {
-        self.forgotten
+    pub fn reaped_index(&self) -> u64 {
+        self.reaped_index
     }
 
     /// The deletions after `since`, oldest first: the index, whether it was recursive, and the key or prefix.
     pub fn deletions(&self, since: u64) -> impl Iterator<Item = (u64, bool, Vec<u8>)> {
-        numbered::after(self.table(Place::Graves), since).filter_map(|(index, place)| {
-            let (tag, key) = place.split_first()?;
+        dual_index::entries_after(self.table(TableId::Tombstones), since).filter_map(|(index, table_key)| {
+            let (tag, key) = table_key.split_first()?;
             Some((index, *tag == b't', key.to_vec()))
         })
     }
 
     pub fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
-        self.table(Place::Keys).get(key).and_then(Entry::open)
+        self.table(TableId::Keys).get(key).and_then(Entry::open)
     }
 
     /// The length of the longest prefix that `key` shares with an existing key.
-    pub fn shared(&self, key: &[u8]) -> usize {
-        let keys = self.table(Place::Keys);
-        let (mut most, mut too_many) = (0, key.len() + 1);
-        while most + 1 < too_many {
-            let start = &key[..usize::midpoint(most, too_many)];
-            match keys.first_from(start) {
-                Some((found, _)) if found.starts_with(start) => most = start.len(),
-                _ => too_many = start.len(),
+    pub fn longest_shared_prefix(&self, key: &[u8]) -> usize {
+        let keys = self.table(TableId::Keys);
+        let (mut low, mut high) = (0, key.len() + 1);
+        while low + 1 < high {
+            let prefix = &key[..usize::midpoint(low, high)];
+            match keys.first_from(prefix) {
+                Some((found_key, _)) if found_key.starts_with(prefix) => low = prefix.len(),
+                _ => high = prefix.len(),
             }
         }
-        most
+        low
     }
 
     /// The entries under `prefix`, starting at `from`.
@@ -142,155 +145,163 @@ impl State {
         prefix: &'a [u8],
         from: &[u8],
     ) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
-        let all = self.table(Place::Keys).ascend(Bound::Included(from.max(prefix)));
-        all.take_while(move |(key, _)| key.starts_with(prefix))
+        let records = self.table(TableId::Keys).ascend(Bound::Included(from.max(prefix)));
+        records
+            .take_while(move |(key, _)| key.starts_with(prefix))
             .filter_map(|(key, record)| Some((key.to_vec(), Entry::open(record)?)))
     }
 
     /// Records whose keys begin with these names.
-    fn below<'a>(
+    fn scan_prefix<'a>(
         &'a self,
-        place: Place,
+        table_id: TableId,
         names: &[&str],
     ) -> impl Iterator<Item = (Vec<u8>, &'a [u8])> + use<'a> {
         let start = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
-        let all = self.table(place).ascend(Bound::Included(&start));
-        all.map(|(key, record)| (key.to_vec(), record)).take_while(move |(key, _)| key.starts_with(&start))
+        let records = self.table(table_id).ascend(Bound::Included(&start));
+        records
+            .map(|(key, record)| (key.to_vec(), record))
+            .take_while(move |(key, _)| key.starts_with(&start))
     }
 
     pub fn node(&self, name: &str) -> Option<Node<'_>> {
-        self.table(Place::Nodes).get(&key(&[name])).and_then(Node::open)
+        self.table(TableId::Nodes).get(&key(&[name])).and_then(Node::open)
     }
 
     /// All nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = Node<'_>> {
-        self.below(Place::Nodes, &[]).filter_map(|(_, record)| Node::open(record))
+        self.scan_prefix(TableId::Nodes, &[]).filter_map(|(_, record)| Node::open(record))
     }
 
     pub fn node_by_id(&self, id: &str) -> Option<Node<'_>> {
-        let name = self.table(Place::NodesBy).get(&by_id(id))?;
-        self.table(Place::Nodes).get(name).and_then(Node::open)
+        let name = self.table(TableId::NodeIndex).get(&node_id_key(id))?;
+        self.table(TableId::Nodes).get(name).and_then(Node::open)
     }
 
     /// The oldest node that has this address.
-    pub fn node_at(&self, address: &str) -> Option<Node<'_>> {
-        let start = by_address(address, None);
-        let (found, name) = self.table(Place::NodesBy).first_from(&start)?;
-        let is_it = found.starts_with(&start);
-        self.table(Place::Nodes).get(name).filter(|_| is_it).and_then(Node::open)
+    pub fn node_by_address(&self, address: &str) -> Option<Node<'_>> {
+        let start = node_address_key(address, None);
+        let (found_key, name) = self.table(TableId::NodeIndex).first_from(&start)?;
+        let is_match = found_key.starts_with(&start);
+        self.table(TableId::Nodes).get(name).filter(|_| is_match).and_then(Node::open)
     }
 
     pub fn service(&self, node: &str, id: &str) -> Option<Service<'_>> {
-        self.table(Place::Services).get(&key(&[node, id])).and_then(Service::open)
+        self.table(TableId::Services).get(&key(&[node, id])).and_then(Service::open)
     }
 
-    pub fn services_of<'a>(&'a self, node: &str) -> impl Iterator<Item = Service<'a>> + use<'a> {
-        self.below(Place::Services, &[node]).filter_map(|(_, record)| Service::open(record))
+    pub fn node_services<'a>(&'a self, node: &str) -> impl Iterator<Item = Service<'a>> + use<'a> {
+        self.scan_prefix(TableId::Services, &[node]).filter_map(|(_, record)| Service::open(record))
     }
 
     /// Every service with its node, in the order of nodes.
     pub fn services(&self) -> impl Iterator<Item = (Node<'_>, Service<'_>)> {
-        self.nodes().flat_map(|node| self.services_of(node.name).map(move |service| (node, service)))
+        self.nodes().flat_map(|node| self.node_services(node.name).map(move |service| (node, service)))
     }
 
     /// The instances of a service, ordered by node.
     pub fn instances<'a>(&'a self, name: &str) -> impl Iterator<Item = (Node<'a>, Service<'a>)> + use<'a> {
-        self.below(Place::Instances, &[name]).filter_map(|(place, _)| self.instance(&place))
+        self.scan_prefix(TableId::Instances, &[name]).filter_map(|(table_key, _)| self.instance(&table_key))
     }
 
     /// Resolves a key of the `Instances` table.
-    pub fn instance(&self, place: &[u8]) -> Option<(Node<'_>, Service<'_>)> {
-        let names = std::str::from_utf8(place).ok()?;
+    pub fn instance(&self, table_key: &[u8]) -> Option<(Node<'_>, Service<'_>)> {
+        let names = std::str::from_utf8(table_key).ok()?;
         let (_, rest) = names.split_once('\0')?;
         let (node, id) = rest.split_once('\0')?;
         Some((self.node(node)?, self.service(node, id)?))
     }
 
     pub fn check(&self, node: &str, id: &str) -> Option<Check<'_>> {
-        self.table(Place::Checks).get(&key(&[node, id])).and_then(Check::open)
+        self.table(TableId::Checks).get(&key(&[node, id])).and_then(Check::open)
     }
 
-    pub fn checks_of<'a>(&'a self, node: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
-        self.below(Place::Checks, &[node]).filter_map(|(_, record)| Check::open(record))
+    pub fn node_checks<'a>(&'a self, node: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+        self.scan_prefix(TableId::Checks, &[node]).filter_map(|(_, record)| Check::open(record))
     }
 
-    /// The checks of all nodes with their keys, starting after `place`.
-    pub fn checks_from(&self, place: &[u8]) -> impl Iterator<Item = (Vec<u8>, Check<'_>)> {
-        let all = self.table(Place::Checks).ascend(Bound::Excluded(place));
-        all.filter_map(|(key, record)| Some((key.to_vec(), Check::open(record)?)))
+    /// The checks of all nodes with their keys, starting after `after_key`.
+    pub fn checks_after(&self, after_key: &[u8]) -> impl Iterator<Item = (Vec<u8>, Check<'_>)> {
+        let records = self.table(TableId::Checks).ascend(Bound::Excluded(after_key));
+        records.filter_map(|(key, record)| Some((key.to_vec(), Check::open(record)?)))
     }
 
     /// The checks of one service on a node, or the node's own checks if `service` is empty.
-    pub fn checks_on<'a>(&'a self, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+    pub fn service_checks<'a>(
+        &'a self,
+        node: &str,
+        service: &str,
+    ) -> impl Iterator<Item = Check<'a>> + use<'a> {
         let node = node.to_string();
-        self.below(Place::ChecksOf, &[&node, service]).filter_map(move |(found, _)| {
-            let id = found.rsplit(|byte| *byte == 0).next()?;
+        self.scan_prefix(TableId::ChecksByService, &[&node, service]).filter_map(move |(found_key, _)| {
+            let id = found_key.rsplit(|byte| *byte == 0).next()?;
             self.check(&node, std::str::from_utf8(id).ok()?)
         })
     }
 
     pub fn session(&self, id: &Id) -> Option<Session<'_>> {
-        self.table(Place::Sessions).get(id).and_then(Session::open)
+        self.table(TableId::Sessions).get(id).and_then(Session::open)
     }
 
     pub fn sessions(&self) -> impl Iterator<Item = (Id, Session<'_>)> {
-        let all = self.table(Place::Sessions).ascend(Bound::Unbounded);
-        all.filter_map(|(id, record)| Some((id.to_vec().try_into().ok()?, Session::open(record)?)))
+        let records = self.table(TableId::Sessions).ascend(Bound::Unbounded);
+        records.filter_map(|(id, record)| Some((id.to_vec().try_into().ok()?, Session::open(record)?)))
     }
 
-    pub fn sessions_of<'a>(&'a self, node: &str) -> impl Iterator<Item = (Id, Session<'a>)> + use<'a> {
-        self.below(Place::Bound, &[node, ""]).filter_map(|(found, _)| {
-            let id = *found.last_chunk()?;
+    pub fn node_sessions<'a>(&'a self, node: &str) -> impl Iterator<Item = (Id, Session<'a>)> + use<'a> {
+        self.scan_prefix(TableId::SessionBindings, &[node, ""]).filter_map(|(found_key, _)| {
+            let id = *found_key.last_chunk()?;
             Some((id, self.session(&id)?))
         })
     }
 
     pub fn coordinate(&self, node: &str) -> Option<Coordinate<'_>> {
-        self.table(Place::Coordinates).get(&key(&[node])).and_then(Coordinate::open)
+        self.table(TableId::Coordinates).get(&key(&[node])).and_then(Coordinate::open)
     }
 
     pub fn query(&self, id: &Id) -> Option<Query<'_>> {
-        self.table(Place::Queries).get(id).and_then(Query::open)
+        self.table(TableId::Queries).get(id).and_then(Query::open)
     }
 
     /// Finds the query with this name, or else the template with the longest matching prefix.
-    pub fn query_named(&self, name: &str) -> Option<(Id, Query<'_>)> {
-        let (table, template) = (self.table(Place::QueriesBy), topic_key(b't', name));
-        let mut starts = (1..=template.len()).rev().map(|end| &template[..end]);
-        let id = table.get(&topic_key(b'n', name)).or_else(|| starts.find_map(|start| table.get(start)))?;
+    pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
+        let (table, template) = (self.table(TableId::QueryIndex), topic_key(b't', name));
+        let mut prefixes = (1..=template.len()).rev().map(|end| &template[..end]);
+        let id =
+            table.get(&topic_key(b'n', name)).or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
         let id = id.try_into().ok()?;
         Some((id, self.query(&id)?))
     }
 
-    pub fn setting(&self) -> Option<Setting<'_>> {
-        self.table(Place::Meta).get(b"s").and_then(Setting::open)
+    pub fn autopilot_config(&self) -> Option<AutopilotConfig<'_>> {
+        self.table(TableId::Meta).get(b"s").and_then(AutopilotConfig::open)
     }
 
     /// The retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event<'_>> {
-        let all: Vec<_> =
-            self.table(Place::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
-        all.into_iter().filter_map(Event::open)
+        let records: Vec<_> =
+            self.table(TableId::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
+        records.into_iter().filter_map(Event::open)
     }
 
     /// Stores the indexes under `m` in the `Meta` table.
     pub(super) fn write_counters(&mut self) {
         let mut record = Vec::new();
         record.put_number(self.index);
-        record.put_number(self.forgotten);
-        self.topics.iter().for_each(|index| record.put_number(*index));
-        self.table_mut(Place::Meta).put(b"m", &record);
+        record.put_number(self.reaped_index);
+        self.topic_indexes.iter().for_each(|index| record.put_number(*index));
+        self.table_mut(TableId::Meta).put(b"m", &record);
     }
 
     /// Loads the indexes. Returns `None` if they are malformed. Topics that an older snapshot lacks get index 0.
     pub(super) fn read_counters(&mut self) -> Option<()> {
-        let Some(record) = self.table(Place::Meta).get(b"m") else {
+        let Some(record) = self.table(TableId::Meta).get(b"m") else {
             return self.tables.iter().all(Table::is_empty).then_some(());
         };
-        let mut fields = Fields(record);
-        let (index, forgotten) = (fields.number()?, fields.number()?);
-        let topics = std::array::from_fn(|_| fields.number().unwrap_or(0));
-        (self.index, self.forgotten, self.topics) = (index, forgotten, topics);
+        let mut fields = FieldReader(record);
+        let (index, reaped_index) = (fields.number()?, fields.number()?);
+        let topic_indexes = std::array::from_fn(|_| fields.number().unwrap_or(0));
+        (self.index, self.reaped_index, self.topic_indexes) = (index, reaped_index, topic_indexes);
         Some(())
     }
 }
@@ -302,12 +313,12 @@ pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     topic
 }
 
-pub(super) fn by_id(id: &str) -> Vec<u8> {
+pub(super) fn node_id_key(id: &str) -> Vec<u8> {
     key(&["i", id])
 }
 
-/// A key in `NodesBy`. Without `create`, the prefix of all keys for this address.
-pub(super) fn by_address(address: &str, create: Option<u64>) -> Vec<u8> {
+/// A key in `NodeIndex`. Without `create`, the prefix of all keys for this address.
+pub(super) fn node_address_key(address: &str, create: Option<u64>) -> Vec<u8> {
     let mut key = key(&["a", address, ""]);
     key.extend(create.into_iter().flat_map(u64::to_be_bytes));
     key

@@ -2,60 +2,60 @@
 //!
 //! Names are case-insensitive. Keys hold them in lower case, separated by zero bytes. `records` defines the values.
 
-/// Identifies a table. Each is described as "key: value".
+/// Identifies a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// `m`: the realm's index, and those of the fixed topics. `s`: the `Setting`.
+pub enum TableId {
+    /// Holds the indexes of the realm and the fixed topics under `m`, and the `AutopilotConfig` under `s`.
     Meta,
-    /// A named topic (see `topics`): the index of its last change.
+    /// Maps a named topic (see `topics`) to the index of its last change.
     Topics,
-    /// A key of the KV store: an `Entry`.
+    /// Maps a key of the KV store to its `Entry`.
     Keys,
-    /// Tombstones of deleted keys and prefixes, with the index of the deletion. See `numbered`.
-    Graves,
-    /// A node's name: a `Node`.
+    /// Tombstones of deleted keys and prefixes, with the index of the deletion. See `dual_index`.
+    Tombstones,
+    /// Maps a node name to its `Node`.
     Nodes,
-    /// `a`, address and create index, or `i` and node id: the node's name.
-    NodesBy,
-    /// Node, service id: a `Service`.
+    /// Maps (`a`, address, create index) and (`i`, node id) to the node name.
+    NodeIndex,
+    /// Maps (node, service id) to a `Service`.
     Services,
-    /// Service name, node, service id: nothing.
+    /// A set of (service name, node, service id).
     Instances,
-    /// Node, check id: a `Check`.
+    /// Maps (node, check id) to a `Check`.
     Checks,
-    /// Node, service id or nothing, check id: nothing.
-    ChecksOf,
-    /// A session's id: a `Session`.
+    /// A set of (node, service id, check id). The service id is empty for a node check.
+    ChecksByService,
+    /// Maps a session id to its `Session`.
     Sessions,
-    /// Node, check id or nothing, then a session's id: nothing. The session ends with that check, or with the node.
-    Bound,
-    /// A session's id, then a key that it holds: nothing.
-    Held,
-    /// Keys under a lock delay, with the time at which it ends. See `numbered`.
-    Delays,
-    /// A node's name: a `Coordinate`.
+    /// A set of (node, check id, session id). The session ends with that check, or with the node if the check id is empty.
+    SessionBindings,
+    /// A set of (session id, locked key).
+    SessionLocks,
+    /// Keys under a lock delay, with the time at which the delay ends. See `dual_index`.
+    LockDelays,
+    /// Maps a node name to its `Coordinate`.
     Coordinates,
-    /// A query's id: a `Query`.
+    /// Maps a prepared query's id to its `Query`.
     Queries,
-    /// `n` and a name, `t` and a template's prefix, or `s`, a session's id and a query's id: the query's id.
-    QueriesBy,
-    /// The index at which it was fired: an `Event`.
+    /// Maps (`n`, name), (`t`, template prefix) and (`s`, session id, query id) to the query id.
+    QueryIndex,
+    /// Maps the index at which an event was fired to its `Event`.
     Events,
-    /// Keys with a TTL, with the cluster time of their expiry. See `numbered`.
-    Fading,
-    /// See `restore`.
-    Staged,
-    /// A `grants::Kind`, then an id: a `Grant`.
+    /// Keys with a TTL, with the cluster time of their expiry. See `dual_index`.
+    KeyTtls,
+    /// The staged operations of a restore in progress. See `restore`.
+    RestoreStaging,
+    /// Maps (`AclKind`, id) to a `Grant`.
     Grants,
-    /// A `grants::Kind`, then a name: the grant's id.
+    /// Maps (`AclKind`, name) to the grant's id.
     GrantNames,
-    /// See `beats`.
-    Beats,
-    /// Node, server: nothing. The server cannot reach that node's host. See `owners`.
-    Doubts,
+    /// The ids of the running heartbeat timers. See `heartbeats`.
+    Heartbeats,
+    /// A set of (node, server), where the server cannot reach the node's host. See `owners`.
+    Suspicions,
 }
 
-pub const PLACES: usize = Place::Doubts as usize + 1;
+pub const TABLE_COUNT: usize = TableId::Suspicions as usize + 1;
 
 /// The maximum sizes of a name and of a key, in bytes.
 pub const NAME_MAX: usize = 4 << 10;
@@ -70,6 +70,6 @@ pub fn key(names: &[&str]) -> Vec<u8> {
 }
 
 /// Whether a name can be part of a key.
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     name.len() <= NAME_MAX && !name.contains('\0')
 }

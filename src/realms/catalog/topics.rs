@@ -8,11 +8,11 @@
 //! | `Services` | | | | x | |
 //! | `Checks` | | | | | x |
 //! | a service, by name | | | all on the node | x | the check's service, or all on its node |
-//! | `NodesGone`, `ServicesGone` | | | on deletion | on deletion of the last instance | |
+//! | `NodeDeleted`, `ServiceDeleted` | | | on deletion | on deletion of the last instance | |
 //!
 //! `Coordinates`, `Queries` and `Events` change with their records.
 
-use super::fields::{Fields, PutFields};
+use super::fields::{FieldReader, FieldWriter};
 
 /// A fixed topic. Most correspond to a table in Consul. Add new ones at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,9 +24,9 @@ pub enum Topic {
     Services,
     Checks,
     /// The last deletion of a node.
-    NodesGone,
+    NodeDeleted,
     /// The last time that a service lost its last instance.
-    ServicesGone,
+    ServiceDeleted,
     Coordinates,
     Queries,
     Events,
@@ -38,11 +38,11 @@ pub enum Topic {
     Probes,
 }
 
-pub const TOPICS: usize = Topic::Probes as usize + 1;
+pub const TOPIC_COUNT: usize = Topic::Probes as usize + 1;
 
 /// A change notification for the edges. Node and service names are in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Notice<'a> {
+pub enum Notification<'a> {
     Topic(u8),
     Node(&'a [u8]),
     Service(&'a [u8]),
@@ -53,37 +53,37 @@ pub enum Notice<'a> {
     All,
 }
 
-impl<'a> Notice<'a> {
-    /// The notice for a named topic: see `state::topic_key`.
-    pub(super) fn named(tag: u8, name: &'a [u8]) -> Notice<'a> {
-        if tag == b's' { Notice::Service(name) } else { Notice::Node(name) }
+impl<'a> Notification<'a> {
+    /// The notification for a named topic. See `state::topic_key`.
+    pub(super) fn for_named_topic(tag: u8, name: &'a [u8]) -> Notification<'a> {
+        if tag == b's' { Notification::Service(name) } else { Notification::Node(name) }
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
         let (tag, name) = match *self {
-            Notice::Topic(topic) => (topic, &[][..]),
-            Notice::Node(name) => (0x80, name),
-            Notice::Service(name) => (0x81, name),
-            Notice::Key(key) => (0x82, key),
-            Notice::Tree(prefix) => (0x83, prefix),
-            Notice::All => (0x84, &[][..]),
+            Notification::Topic(topic) => (topic, &[][..]),
+            Notification::Node(name) => (0x80, name),
+            Notification::Service(name) => (0x81, name),
+            Notification::Key(key) => (0x82, key),
+            Notification::Tree(prefix) => (0x83, prefix),
+            Notification::All => (0x84, &[][..]),
         };
         out.push(tag);
         out.put_bytes(name);
     }
 
-    /// Decodes a command's notices.
-    pub fn all(changes: &'a [u8]) -> impl Iterator<Item = Notice<'a>> {
-        let mut fields = Fields(changes);
+    /// Decodes a command's notifications.
+    pub fn decode_all(changes: &'a [u8]) -> impl Iterator<Item = Notification<'a>> {
+        let mut fields = FieldReader(changes);
         std::iter::from_fn(move || {
             let (tag, name) = (fields.byte()?, fields.bytes()?);
             Some(match tag {
-                0x80 => Notice::Node(name),
-                0x81 => Notice::Service(name),
-                0x82 => Notice::Key(name),
-                0x83 => Notice::Tree(name),
-                0x84 => Notice::All,
-                topic => Notice::Topic(topic),
+                0x80 => Notification::Node(name),
+                0x81 => Notification::Service(name),
+                0x82 => Notification::Key(name),
+                0x83 => Notification::Tree(name),
+                0x84 => Notification::All,
+                topic => Notification::Topic(topic),
             })
         })
     }

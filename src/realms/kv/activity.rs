@@ -2,29 +2,29 @@
 
 use super::Kv;
 
-/// The number of TTL classes. Class `n` holds TTLs of up to 2ⁿ seconds, and the last one holds all longer TTLs.
-pub const TTL_CLASSES: usize = 25;
+/// The number of TTL buckets. Bucket `n` holds TTLs of up to 2ⁿ seconds, and the last bucket holds all longer TTLs.
+pub const TTL_BUCKETS: usize = 25;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
     pub puts: u64,
-    /// The bytes of their keys and values.
+    /// The total size of the keys and values of all puts.
     pub put_bytes: u64,
     pub deletions: u64,
     /// Versions that compactions have freed.
-    pub freed: u64,
+    pub freed_versions: u64,
     pub leases_renewed: u64,
-    /// Includes the expired ones.
+    /// Includes expired leases.
     pub leases_ended: u64,
     pub leases_expired: u64,
-    /// Granted leases by the class of their TTL, and the sum of their TTLs.
-    pub leases_granted: [u64; TTL_CLASSES],
+    /// The number of granted leases in each TTL bucket.
+    pub leases_granted: [u64; TTL_BUCKETS],
     pub ttl_sum_s: u64,
 }
 
 impl Activity {
     pub(super) fn on_grant(&mut self, ttl_s: u64) {
-        self.leases_granted[(ttl_s.next_power_of_two().ilog2() as usize).min(TTL_CLASSES - 1)] += 1;
+        self.leases_granted[(ttl_s.next_power_of_two().ilog2() as usize).min(TTL_BUCKETS - 1)] += 1;
         self.ttl_sum_s = self.ttl_sum_s.wrapping_add(ttl_s);
     }
 }

@@ -1,7 +1,7 @@
 //! Users, roles, and the key ranges that a role may read or write.
 //!
 //! All of this is replicated. Every command and query carries the id of its user. Permissions are checked at execution (see
-//! `rights`), so a revocation affects every later command in the log. A password change gives the user a new id, which
+//! `permissions`), so a revocation affects every later command in the log. A password change gives the user a new id, which
 //! invalidates the old tokens.
 
 mod limits;
@@ -16,15 +16,15 @@ use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Kv;
-use super::rights::Rights;
-use super::source::Phase;
+use super::move_state::Phase;
+use super::permissions::UserPermissions;
 use super::store::{META, table_key};
 use crate::Effects;
 use crate::reply::{self, Status};
 
 /// The payload of an `AUTH` command, from an administrator or from a door that authenticates a client.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
-pub enum Act {
+pub enum AuthOp {
     /// Enables authentication. `secret` becomes the key that signs tokens.
     Enable {
         secret: [u8; 32],
@@ -38,7 +38,7 @@ pub enum Act {
     UserDelete {
         name: Vec<u8>,
     },
-    UserPassword {
+    UserChangePassword {
         name: Vec<u8>,
         hash: Vec<u8>,
     },
@@ -74,7 +74,7 @@ pub enum Act {
     },
     RoleList,
     /// Returns a user's password hash to a door, which must never send it to a client.
-    Hash {
+    GetPasswordHash {
         name: Vec<u8>,
     },
     /// Issues a token after a door has verified the password against `hash`.
@@ -82,13 +82,14 @@ pub enum Act {
         name: Vec<u8>,
         hash: Vec<u8>,
     },
-    /// Looks up the user of a token. Reply body: `user u32`.
-    Resolve {
+    /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`, or only user 0 if authentication is
+    /// disabled.
+    ResolveToken {
         token: Vec<u8>,
     },
     /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the door verified a password,
     /// `hash` is the hash that it used.
-    Who {
+    LookupUser {
         name: Vec<u8>,
         hash: Option<Vec<u8>>,
     },
@@ -121,25 +122,25 @@ struct Role {
 struct Settings {
     enabled: bool,
     revision: u64,
-    next_user: u32,
+    next_user_id: u32,
     secret: [u8; 32],
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { enabled: false, revision: 1, next_user: 1, secret: [0; 32] }
+        Settings { enabled: false, revision: 1, next_user_id: 1, secret: [0; 32] }
     }
 }
 
 /// A user for export: name, password hash and roles.
-pub type UserOf<'a> = (&'a [u8], &'a [u8], &'a [Vec<u8>]);
+pub type UserRef<'a> = (&'a [u8], &'a [u8], &'a [Vec<u8>]);
 
 /// A user's name, password hash and roles.
 type Account = (Vec<u8>, Vec<u8>, Vec<Vec<u8>>);
 
 /// The users and roles of another system.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-pub struct Users {
+pub struct AuthSnapshot {
     pub enabled: bool,
     pub revision: u64,
     pub users: Vec<Account>,
@@ -153,15 +154,15 @@ pub struct Auth {
     users: BTreeMap<Vec<u8>, User>,
     roles: BTreeMap<Vec<u8>, Role>,
     /// The merged permissions of each user's roles, by user id.
-    rights: BTreeMap<u32, Rights>,
+    permissions: BTreeMap<u32, UserPermissions>,
 }
 
 /// The user id of a door's internal requests, which bypass permission checks. A client cannot claim it.
-pub const ITSELF: u32 = u32::MAX;
+pub const INTERNAL_USER: u32 = u32::MAX;
 
 const ROOT: &[u8] = b"root";
 /// The lifetime of a token.
-const TOKEN_LIFE: Nanos = Nanos(24 * 3_600_000_000_000);
+const TOKEN_TTL: Nanos = Nanos(24 * 3_600_000_000_000);
 
 /// The key prefixes of auth records in `META`.
 mod tag {
@@ -188,23 +189,26 @@ enum Scope {
 }
 
 impl User {
-    fn rights(&self, roles: &BTreeMap<Vec<u8>, Role>) -> Rights {
-        let held = self.roles.iter().filter_map(|role| roles.get(role));
-        Rights::new(self.roles.iter().any(|role| role == ROOT), held.flat_map(|role| &role.permissions))
+    fn permissions(&self, roles: &BTreeMap<Vec<u8>, Role>) -> UserPermissions {
+        let granted_roles = self.roles.iter().filter_map(|role| roles.get(role));
+        UserPermissions::new(
+            self.roles.iter().any(|role| role == ROOT),
+            granted_roles.flat_map(|role| &role.permissions),
+        )
     }
 }
 
-impl Act {
+impl AuthOp {
     fn scope(&self, auth: &Auth) -> Scope {
         match self {
-            Act::UserAdd { name, .. }
-            | Act::UserDelete { name }
-            | Act::UserPassword { name, .. }
-            | Act::UserGrant { name, .. }
-            | Act::UserRevoke { name, .. } => {
+            AuthOp::UserAdd { name, .. }
+            | AuthOp::UserDelete { name }
+            | AuthOp::UserChangePassword { name, .. }
+            | AuthOp::UserGrant { name, .. }
+            | AuthOp::UserRevoke { name, .. } => {
                 Scope::User { name: name.clone(), old_id: auth.users.get(name).map_or(0, |user| user.id) }
             }
-            Act::RoleAdd { name } | Act::RoleGrant { name, .. } | Act::RoleRevoke { name, .. } => {
+            AuthOp::RoleAdd { name } | AuthOp::RoleGrant { name, .. } | AuthOp::RoleRevoke { name, .. } => {
                 Scope::Role(name.clone())
             }
             _ => Scope::All,
@@ -215,26 +219,33 @@ impl Act {
         archive!(self).into_vec()
     }
 
-    pub(super) fn decode(payload: &[u8]) -> Option<Act> {
-        rkyv::from_bytes::<Act, Failure>(payload).ok()
+    pub(super) fn decode(payload: &[u8]) -> Option<AuthOp> {
+        rkyv::from_bytes::<AuthOp, Failure>(payload).ok()
     }
 
     fn changes_users(&self) -> bool {
-        !self.is_open()
-            && !matches!(self, Act::UserGet { .. } | Act::UserList | Act::RoleGet { .. } | Act::RoleList)
+        !self.is_public()
+            && !matches!(
+                self,
+                AuthOp::UserGet { .. } | AuthOp::UserList | AuthOp::RoleGet { .. } | AuthOp::RoleList
+            )
     }
 
     /// Whether the operation is allowed without authentication: the status, and the steps of authentication itself.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_public(&self) -> bool {
         matches!(
             self,
-            Act::Status | Act::Hash { .. } | Act::Login { .. } | Act::Resolve { .. } | Act::Who { .. }
+            AuthOp::Status
+                | AuthOp::GetPasswordHash { .. }
+                | AuthOp::Login { .. }
+                | AuthOp::ResolveToken { .. }
+                | AuthOp::LookupUser { .. }
         )
     }
 }
 
 impl Auth {
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.settings.enabled
     }
 
@@ -242,7 +253,7 @@ impl Auth {
         self.settings.revision
     }
 
-    pub fn users(&self) -> impl Iterator<Item = UserOf<'_>> {
+    pub fn users(&self) -> impl Iterator<Item = UserRef<'_>> {
         self.users.iter().map(|(name, user)| (&name[..], &user.hash[..], &user.roles[..]))
     }
 
@@ -251,27 +262,32 @@ impl Auth {
     }
 
     fn add_user(&mut self, name: &[u8], hash: &[u8], roles: Vec<Vec<u8>>) {
-        let id = self.settings.next_user;
-        self.settings.next_user += 1;
+        let id = self.settings.next_user_id;
+        self.settings.next_user_id += 1;
         self.users.insert(name.to_vec(), User { id, hash: hash.to_vec(), roles });
     }
 
-    /// Replaces all users and roles. Tokens stay valid if their user keeps the password. `secret` signs tokens, unless
-    /// authentication was on already.
-    pub(super) fn replace(&mut self, all: Users, secret: [u8; 32]) -> Result<(), Status> {
-        all.check_names()?;
-        let mut former = std::mem::take(&mut self.users);
-        for (name, hash, roles) in all.users {
-            match former.remove(&name).filter(|user| user.hash == hash) {
+    /// Replaces all users and roles. A user's tokens stay valid if the password hash is unchanged. `secret` becomes the signing
+    /// key, unless authentication was already enabled.
+    pub(super) fn replace(&mut self, snapshot: AuthSnapshot, secret: [u8; 32]) -> Result<(), Status> {
+        snapshot.check_names()?;
+        let mut old_users = std::mem::take(&mut self.users);
+        for (name, hash, roles) in snapshot.users {
+            match old_users.remove(&name).filter(|user| user.hash == hash) {
                 Some(user) => drop(self.users.insert(name, User { roles, ..user })),
                 None => self.add_user(&name, &hash, roles),
             }
         }
-        self.roles = all.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
-        let secret = if self.is_on() { self.settings.secret } else { secret };
-        self.settings =
-            Settings { enabled: all.enabled, revision: all.revision.max(1), secret, ..self.settings };
-        self.derive();
+        self.roles =
+            snapshot.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
+        let secret = if self.is_enabled() { self.settings.secret } else { secret };
+        self.settings = Settings {
+            enabled: snapshot.enabled,
+            revision: snapshot.revision.max(1),
+            secret,
+            ..self.settings
+        };
+        self.rebuild_permissions();
         Ok(())
     }
 
@@ -292,22 +308,22 @@ impl Auth {
                 _ => {}
             }
         }
-        auth.derive();
+        auth.rebuild_permissions();
         Some(auth)
     }
 
-    /// Recomputes `rights` from the users and roles.
-    pub(super) fn derive(&mut self) {
-        self.rights.clear();
+    /// Recomputes `permissions` from the users and roles.
+    pub(super) fn rebuild_permissions(&mut self) {
+        self.permissions.clear();
         for user in self.users.values() {
-            self.rights.insert(user.id, user.rights(&self.roles));
+            self.permissions.insert(user.id, user.permissions(&self.roles));
         }
     }
 
-    pub fn rights(&self, user: u32) -> Result<&Rights, Status> {
+    pub fn permissions(&self, user: u32) -> Result<&UserPermissions, Status> {
         match user {
             0 => Err(Status::UserEmpty),
-            user => self.rights.get(&user).ok_or(Status::BadToken),
+            user => self.permissions.get(&user).ok_or(Status::BadToken),
         }
     }
 
@@ -316,102 +332,110 @@ impl Auth {
         hmac::sign(&key, body).as_ref()[..16].to_vec()
     }
 
-    /// `user.time.signature`, in hexadecimal digits.
-    fn token(&self, user: u32, now: Nanos) -> Vec<u8> {
+    /// Returns a token of the form `user.time.signature`, with each part in hexadecimal.
+    fn issue_token(&self, user: u32, now: Nanos) -> Vec<u8> {
         let body = format!("{user:x}.{:x}", now.0);
-        let digits: String = hex::encode(self.sign(body.as_bytes()));
-        format!("{body}.{digits}").into_bytes()
+        let signature: String = hex::encode(self.sign(body.as_bytes()));
+        format!("{body}.{signature}").into_bytes()
     }
 
     /// Returns the user and the age of the token.
-    fn resolve(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
+    fn resolve_token(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
         let text = std::str::from_utf8(token).ok()?;
         let (user, rest) = text.split_once('.')?;
         let (time, _) = rest.split_once('.')?;
         let user = u32::from_str_radix(user, 16).ok()?;
         let time = Nanos(u64::from_str_radix(time, 16).ok()?);
-        // Compare signatures of the two, so that the time of the comparison reveals nothing about the right token.
-        let is_good = self.sign(&self.token(user, time)) == self.sign(token) && now.since(time) < TOKEN_LIFE;
-        (is_good && self.rights.contains_key(&user)).then_some((user, now.since(time)))
+        // Compare the HMACs of the expected and the given token, so that timing reveals nothing about the expected token.
+        let is_valid =
+            self.sign(&self.issue_token(user, time)) == self.sign(token) && now.since(time) < TOKEN_TTL;
+        (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(time)))
     }
 }
 
 impl Kv {
     /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches must be checked again.
-    pub(super) fn act(&mut self, user: u32, payload: &[u8], now: Nanos, effects: &mut Effects) -> bool {
+    pub(super) fn apply_auth(
+        &mut self,
+        user: u32,
+        payload: &[u8],
+        now: Nanos,
+        effects: &mut Effects,
+    ) -> bool {
         let out = &mut effects.reply;
-        let before = self.auth.settings.revision;
-        let was_on = self.auth.is_on();
+        let old_revision = self.auth.settings.revision;
+        let was_enabled = self.auth.is_enabled();
         let start = reply::begin(out);
-        let done = match Act::decode(payload) {
+        let result = match AuthOp::decode(payload) {
             None => Err(Status::Malformed),
-            Some(act) => self.may_act(user, &act).and_then(|()| self.carry_out(act, now, out)),
+            Some(op) => self.authorize_auth_op(user, &op).and_then(|()| self.execute_auth_op(op, now, out)),
         };
-        let status = done.err().unwrap_or(Status::Ok);
+        let status = result.err().unwrap_or(Status::Ok);
         if status != Status::Ok {
-            out.truncate(start + reply::HEAD);
+            out.truncate(start + reply::HEADER_BYTES);
         }
         reply::finish(out, start, status, 0, self.store.revision);
-        let has_changed = self.auth.settings.revision != before || self.auth.is_on() != was_on;
-        // A change merges permissions again. A list visits a record for every few bytes of its reply.
+        let has_changed =
+            self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
+        // A change recomputes the merged permissions. A listing costs about one record visit per 16 bytes of reply.
         let records = (self.auth.users.len() + out.len()) / 16;
-        effects.work = if has_changed { work::TURN } else { records * work::RECORD };
+        effects.work = if has_changed { work::TURN_BUDGET } else { records * work::RECORD_COST };
         has_changed
     }
 
-    pub(super) fn may_act(&self, user: u32, act: &Act) -> Result<(), Status> {
-        if !self.auth.is_on() || act.is_open() {
+    pub(super) fn authorize_auth_op(&self, user: u32, op: &AuthOp) -> Result<(), Status> {
+        if !self.auth.is_enabled() || op.is_public() {
             return Ok(());
         }
-        let rights = self.auth.rights(user)?;
-        let own = self.auth.users.iter().find(|(_, known)| known.id == user);
-        let is_own = match (act, own) {
-            (Act::UserGet { name }, Some((own, _))) => name == own,
-            (Act::RoleGet { name }, Some((_, own))) => own.roles.contains(name),
+        let permissions = self.auth.permissions(user)?;
+        let caller = self.auth.users.iter().find(|(_, candidate)| candidate.id == user);
+        let is_self_lookup = match (op, caller) {
+            (AuthOp::UserGet { name }, Some((caller, _))) => name == caller,
+            (AuthOp::RoleGet { name }, Some((_, caller))) => caller.roles.contains(name),
             _ => false,
         };
-        if rights.is_root || is_own { Ok(()) } else { Err(Status::Denied) }
+        if permissions.is_root || is_self_lookup { Ok(()) } else { Err(Status::Denied) }
     }
 
-    fn carry_out(&mut self, act: Act, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
-        if self.source.phase != Phase::None && act.changes_users() {
+    fn execute_auth_op(&mut self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
+        if self.move_state.phase != Phase::None && op.changes_users() {
             return Err(Status::UsersFrozen);
         }
-        act.check_size(&self.auth, self.level)?;
+        op.check_size(&self.auth, self.level)?;
         let auth = &mut self.auth;
-        let turns_on = matches!(act, Act::Enable { .. });
-        let scope = act.scope(auth);
-        let put = |out: &mut Vec<u8>, text: &[u8]| {
+        let is_enable = matches!(op, AuthOp::Enable { .. });
+        let scope = op.scope(auth);
+        let put_bytes = |out: &mut Vec<u8>, text: &[u8]| {
             out.extend_from_slice(&(text.len() as u32).to_le_bytes());
             out.extend_from_slice(text);
         };
-        match act {
-            Act::Enable { secret } if !auth.is_on() => {
+        match op {
+            AuthOp::Enable { secret } if !auth.is_enabled() => {
                 let root = auth.users.get(ROOT).ok_or(Status::NoRootUser)?;
                 if !root.roles.iter().any(|role| role == ROOT) {
                     return Err(Status::NoRootRole);
                 }
                 (auth.settings.enabled, auth.settings.secret) = (true, secret);
             }
-            Act::Disable if auth.is_on() => {
+            AuthOp::Disable if auth.is_enabled() => {
                 auth.settings.enabled = false;
             }
-            Act::Enable { .. } | Act::Disable => return Ok(()),
-            Act::UserAdd { name, .. } if name.is_empty() => return Err(Status::UserEmpty),
-            Act::UserAdd { name, .. } if auth.users.contains_key(&name) => return Err(Status::UserExists),
-            Act::UserAdd { name, hash } => auth.add_user(&name, &hash, Vec::new()),
-            Act::UserDelete { name } => {
-                if auth.is_on() && name == ROOT {
+            AuthOp::Enable { .. } | AuthOp::Disable => return Ok(()),
+            AuthOp::UserAdd { name, .. } if name.is_empty() => return Err(Status::UserEmpty),
+            AuthOp::UserAdd { name, .. } if auth.users.contains_key(&name) => return Err(Status::UserExists),
+            AuthOp::UserAdd { name, hash } => auth.add_user(&name, &hash, Vec::new()),
+            AuthOp::UserDelete { name } => {
+                if auth.is_enabled() && name == ROOT {
                     return Err(Status::BadAuth);
                 }
                 auth.users.remove(&name).ok_or(Status::UserNotFound)?;
             }
-            Act::UserPassword { name, hash } => {
+            AuthOp::UserChangePassword { name, hash } => {
                 let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
-                (user.id, user.hash) = (auth.settings.next_user, hash);
-                auth.settings.next_user += 1;
+                (user.id, user.hash) = (auth.settings.next_user_id, hash);
+                auth.settings.next_user_id += 1;
             }
-            Act::UserGrant { name, role } => {
+            AuthOp::UserGrant { name, role } => {
                 let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
                 if role != ROOT && !auth.roles.contains_key(&role) {
                     return Err(Status::RoleNotFound);
@@ -422,84 +446,94 @@ impl Kv {
                 user.roles.push(role);
                 user.roles.sort();
             }
-            Act::UserRevoke { name, role } => {
-                if auth.is_on() && name == ROOT && role == ROOT {
+            AuthOp::UserRevoke { name, role } => {
+                if auth.is_enabled() && name == ROOT && role == ROOT {
                     return Err(Status::BadAuth);
                 }
                 let user = auth.users.get_mut(&name).ok_or(Status::UserNotFound)?;
-                let at = user.roles.iter().position(|held| *held == role).ok_or(Status::RoleNotGranted)?;
-                user.roles.remove(at);
+                let index =
+                    user.roles.iter().position(|existing| *existing == role).ok_or(Status::RoleNotGranted)?;
+                user.roles.remove(index);
             }
-            Act::UserGet { name } => {
+            AuthOp::UserGet { name } => {
                 let user = auth.users.get(&name).ok_or(Status::UserNotFound)?;
-                user.roles.iter().for_each(|role| put(out, role));
+                user.roles.iter().for_each(|role| put_bytes(out, role));
                 return Ok(());
             }
-            Act::UserList => {
-                auth.users.keys().for_each(|name| put(out, name));
+            AuthOp::UserList => {
+                auth.users.keys().for_each(|name| put_bytes(out, name));
                 return Ok(());
             }
-            Act::RoleAdd { name } if name.is_empty() => return Err(Status::RoleEmpty),
-            Act::RoleAdd { name } if auth.roles.contains_key(&name) => return Err(Status::RoleExists),
-            Act::RoleAdd { name } => drop(auth.roles.insert(name, Role::default())),
-            Act::RoleDelete { name } => {
-                if auth.is_on() && name == ROOT {
+            AuthOp::RoleAdd { name } if name.is_empty() => return Err(Status::RoleEmpty),
+            AuthOp::RoleAdd { name } if auth.roles.contains_key(&name) => return Err(Status::RoleExists),
+            AuthOp::RoleAdd { name } => drop(auth.roles.insert(name, Role::default())),
+            AuthOp::RoleDelete { name } => {
+                if auth.is_enabled() && name == ROOT {
                     return Err(Status::BadAuth);
                 }
                 auth.roles.remove(&name).ok_or(Status::RoleNotFound)?;
                 auth.users.values_mut().for_each(|user| user.roles.retain(|role| *role != name));
             }
-            Act::RoleGrant { permission: None, .. } => return Err(Status::NoPermission),
-            Act::RoleGrant { name, permission: Some(wanted) } => {
-                let is_range = !matches!(wanted.end[..], [] | [0]);
-                if wanted.key.is_empty() || is_range && wanted.end <= wanted.key {
+            AuthOp::RoleGrant { permission: None, .. } => return Err(Status::NoPermission),
+            AuthOp::RoleGrant { name, permission: Some(permission) } => {
+                let is_range = !matches!(permission.end[..], [] | [0]);
+                if permission.key.is_empty() || is_range && permission.end <= permission.key {
                     return Err(Status::BadAuth);
                 }
                 let role = auth.roles.get_mut(&name).ok_or(Status::RoleNotFound)?;
-                let same = |held: &Permission| (&held.key, &held.end).cmp(&(&wanted.key, &wanted.end));
-                match role.permissions.binary_search_by(same) {
-                    Ok(at) if role.permissions[at] == wanted => return Ok(()),
-                    Ok(at) => role.permissions[at] = wanted,
-                    Err(at) => role.permissions.insert(at, wanted),
+                let compare = |existing: &Permission| {
+                    (&existing.key, &existing.end).cmp(&(&permission.key, &permission.end))
+                };
+                match role.permissions.binary_search_by(compare) {
+                    Ok(index) if role.permissions[index] == permission => return Ok(()),
+                    Ok(index) => role.permissions[index] = permission,
+                    Err(index) => role.permissions.insert(index, permission),
                 }
             }
-            Act::RoleRevoke { name, key, end } => {
+            AuthOp::RoleRevoke { name, key, end } => {
                 let role = auth.roles.get_mut(&name).ok_or(Status::RoleNotFound)?;
-                let held = role.permissions.iter().position(|held| (&held.key, &held.end) == (&key, &end));
-                role.permissions.remove(held.ok_or(Status::PermissionNotGranted)?);
+                let existing = role
+                    .permissions
+                    .iter()
+                    .position(|existing| (&existing.key, &existing.end) == (&key, &end));
+                role.permissions.remove(existing.ok_or(Status::PermissionNotGranted)?);
             }
-            Act::RoleGet { name } => {
-                let everything =
-                    Role { permissions: vec![Permission { key: vec![], end: vec![0], kind: 2 }] };
-                let role = if name == ROOT { Some(&everything) } else { auth.roles.get(&name) };
+            AuthOp::RoleGet { name } => {
+                let root_role = Role { permissions: vec![Permission { key: vec![], end: vec![0], kind: 2 }] };
+                let role = if name == ROOT { Some(&root_role) } else { auth.roles.get(&name) };
                 for Permission { key, end, kind } in &role.ok_or(Status::RoleNotFound)?.permissions {
                     out.push(*kind);
-                    put(out, key);
-                    put(out, end);
+                    put_bytes(out, key);
+                    put_bytes(out, end);
                 }
                 return Ok(());
             }
-            Act::RoleList => {
-                auth.roles.keys().for_each(|name| put(out, name));
+            AuthOp::RoleList => {
+                auth.roles.keys().for_each(|name| put_bytes(out, name));
                 return Ok(());
             }
-            Act::Status | Act::Hash { .. } | Act::Login { .. } | Act::Who { .. } | Act::Resolve { .. } => {
-                return auth.look_up(act, now, out);
+            AuthOp::Status
+            | AuthOp::GetPasswordHash { .. }
+            | AuthOp::Login { .. }
+            | AuthOp::LookupUser { .. }
+            | AuthOp::ResolveToken { .. } => {
+                return auth.lookup(op, now, out);
             }
         }
-        auth.settings.revision += u64::from(!turns_on);
-        self.keep_change(scope);
+        auth.settings.revision += u64::from(!is_enable);
+        self.store_auth_change(scope);
         Ok(())
     }
 
     /// Updates the table and the merged permissions after a change.
-    fn keep_change(&mut self, scope: Scope) {
-        let (Auth { settings, users, roles, rights }, table) = (&mut self.auth, &mut self.store.tables[META]);
+    fn store_auth_change(&mut self, scope: Scope) {
+        let (Auth { settings, users, roles, permissions }, table) =
+            (&mut self.auth, &mut self.store.tables[META]);
         match scope {
             Scope::User { name, old_id } => {
-                rights.remove(&old_id);
+                permissions.remove(&old_id);
                 if let Some(user) = users.get(&name) {
-                    rights.insert(user.id, user.rights(roles));
+                    permissions.insert(user.id, user.permissions(roles));
                     table.put(table_key(&key(tag::USER, &name)), &archive!(user));
                 } else {
                     table.remove(&key(tag::USER, &name));
@@ -507,25 +541,25 @@ impl Kv {
             }
             Scope::Role(name) => {
                 for user in users.values().filter(|user| user.roles.contains(&name)) {
-                    rights.insert(user.id, user.rights(roles));
+                    permissions.insert(user.id, user.permissions(roles));
                 }
                 table.put(table_key(&key(tag::ROLE, &name)), &archive!(&roles[&name]));
             }
             Scope::All => {
-                self.auth.derive();
-                return self.keep_auth();
+                self.auth.rebuild_permissions();
+                return self.store_auth();
             }
         }
         table.put(&[tag::SETTINGS], &archive!(&*settings));
     }
 
     /// Rewrites all auth records in the table.
-    pub(super) fn keep_auth(&mut self) {
+    pub(super) fn store_auth(&mut self) {
         let (auth, table) = (&self.auth, &mut self.store.tables[META]);
-        let stored: Vec<Vec<u8>> =
+        let stored_keys: Vec<Vec<u8>> =
             table.ascend(std::ops::Bound::Included(&[tag::SETTINGS])).map(|(key, _)| key.to_vec()).collect();
-        for old in stored.iter().filter(|old| matches!(old[0], tag::USER | tag::ROLE)) {
-            table.remove(old);
+        for old_key in stored_keys.iter().filter(|old_key| matches!(old_key[0], tag::USER | tag::ROLE)) {
+            table.remove(old_key);
         }
         for (name, user) in &auth.users {
             table.put(table_key(&key(tag::USER, name)), &archive!(user));

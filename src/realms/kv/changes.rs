@@ -1,4 +1,4 @@
-//! Walks the history of a picture in order, for hashes and exports. The walk yields each key's version at the compaction
+//! Walks the history of a read view in order, for hashes and exports. The walk yields each key's version at the compaction
 //! revision, and then every later change.
 
 use std::cmp::Reverse;
@@ -6,223 +6,264 @@ use std::collections::BinaryHeap;
 use std::ops::Bound;
 
 use super::ops::Record;
-use super::picture::Picture;
-use super::store::{Change, KEYS, NOW, Revision, Store, Version, opened};
+use super::read_view::ReadView;
+use super::store::{Change, KEYS, LATEST, Revision, Store, Version, split_record};
 
-/// A change costs one visit, and one more for each so many bytes of its value.
+/// A change costs one visit, plus one for every this many bytes of its value.
 const BYTES_PER_VISIT: usize = 1 << 10;
 
 /// A change of one key.
 #[derive(Clone, Copy, Debug)]
-pub struct Past<'a> {
+pub struct KeyChange<'a> {
     pub revision: Revision,
     pub is_deletion: bool,
     /// The resulting version. For a deletion, only the key is meaningful.
     pub record: Record<'a>,
-    /// The version that it replaced, unless that is compacted.
-    pub replaced: Option<Record<'a>>,
+    /// The version that this change replaced, unless it has been compacted.
+    pub previous: Option<Record<'a>>,
     /// The revision that replaced this version. Only a walk sets it.
-    until: Option<u64>,
+    replaced_at: Option<u64>,
 }
 
-impl<'a> Past<'a> {
-    /// A record without a version stands for a deletion.
-    pub fn of(revision: Revision, record: Record<'a>) -> Past<'a> {
-        Past { revision, is_deletion: record.is_deletion(), record, replaced: None, until: None }
+impl<'a> KeyChange<'a> {
+    /// A record with version 0 represents a deletion.
+    pub fn new(revision: Revision, record: Record<'a>) -> KeyChange<'a> {
+        KeyChange { revision, is_deletion: record.is_deletion(), record, previous: None, replaced_at: None }
     }
 
-    /// Whether this change of a walk produced the version that its key has at `revision`.
-    pub fn is_newest(&self, revision: u64) -> bool {
-        !self.is_deletion && self.revision.0 <= revision && self.until.is_none_or(|until| until > revision)
+    /// Whether this change produced the version that its key has at `revision`. Valid only for changes that a walk yields.
+    pub fn is_current_at(&self, revision: u64) -> bool {
+        !self.is_deletion
+            && self.revision.0 <= revision
+            && self.replaced_at.is_none_or(|replaced_at| replaced_at > revision)
     }
 }
 
-/// Where a key's version at the compaction revision is stored. A picture has no shortcuts through the versions of a key, so a
-/// search for it would take one step for each later change.
+/// Where a key's version at the compaction revision is stored. A read view cannot skip through the versions of a key, so a search
+/// would take one step for each later change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
-    /// The key has not changed since. It is at this position of `Walk::keys`.
-    Table { at: usize, length: u16 },
-    /// The change with this number replaced it.
-    Trail(u64),
+enum Location {
+    /// The key has not changed since the compaction. Its bytes are at this position in `HistoryCursor::keys`.
+    Table { offset: usize, length: u16 },
+    /// The version is stored in the history entry with this number, which replaced it.
+    History(u64),
 }
 
 /// The position of a walk. The first pass builds an index, which later passes reuse.
 #[derive(Debug, Default)]
-pub struct Walk {
+pub struct HistoryCursor {
     /// The versions at the compaction revision, in revision order.
-    older: Vec<(Revision, Place)>,
-    /// Those that the first pass has not reached yet. A heap spreads the sorting over many slices. The number of the change
-    /// that wrote a version breaks ties.
-    unsorted: BinaryHeap<Reverse<(Revision, u64, Place)>>,
+    base_versions: Vec<(Revision, Location)>,
+    /// The base versions that the first pass has not yielded yet. A heap spreads the cost of sorting over many calls. The number
+    /// of the change that wrote a version breaks ties.
+    unsorted: BinaryHeap<Reverse<(Revision, u64, Location)>>,
     keys: Vec<u8>,
-    /// The walk yields only later changes.
-    skips_older: bool,
+    /// Whether the walk skips the base versions and yields only later changes.
+    skip_base: bool,
     /// For each change after the compaction, the distance to the next change of its key, or 0 if there is none.
-    next: Vec<u32>,
+    next_distances: Vec<u32>,
     /// The number of the first change after the compaction.
-    first: u64,
-    stage: Stage,
+    first_change: u64,
+    phase: Phase,
 }
 
 #[derive(Clone, Debug, Default)]
-enum Stage {
+enum Phase {
     #[default]
     Begin,
     /// Finds the keys that have not changed since the compaction, starting at this key.
-    Gather(Vec<u8>),
-    /// Fills `next` and finds the other keys, starting at this change.
-    Link(u64),
-    Older(usize),
-    /// The next change, and the first one of its revision.
-    Later(u64, u64),
+    ScanKeys(Vec<u8>),
+    /// Fills `next_distances` and finds the base versions of the keys that have changed, starting at this change.
+    LinkChanges(u64),
+    EmitBase(usize),
+    /// Yields the later changes. Holds the numbers of the next change and of the first change of its revision.
+    EmitChanges(u64, u64),
 }
 
-impl Walk {
+impl HistoryCursor {
     /// The bytes of its index.
-    pub fn memory(&self) -> usize {
-        size_of_val(&self.older[..])
+    pub fn memory_bytes(&self) -> usize {
+        size_of_val(&self.base_versions[..])
             + size_of_val(self.unsorted.as_slice())
             + self.keys.len()
-            + size_of_val(&self.next[..])
+            + size_of_val(&self.next_distances[..])
     }
 
     /// Restarts at the first change and keeps the index.
     pub fn rewind(&mut self) {
-        self.stage = Stage::Older(0);
+        self.phase = Phase::EmitBase(0);
     }
 
-    fn found(&mut self, version: Version<'_>, change: u64, place: Place) {
-        self.unsorted.push(Reverse(((version.modified(), version.sub()), change, place)));
+    fn add_base_version(&mut self, version: Version<'_>, change: u64, location: Location) {
+        self.unsorted.push(Reverse(((version.mod_revision(), version.sub_revision()), change, location)));
     }
 
-    /// Moves the oldest version from the heap to `older`.
+    /// Moves the oldest version from `unsorted` to `base_versions`.
     fn sort_one(&mut self) {
-        let Some(Reverse((revision, _, place))) = self.unsorted.pop() else { return };
+        let Some(Reverse((revision, _, location))) = self.unsorted.pop() else { return };
         // Feature level 1 stored no sub-revisions, but no two changes in etcd's file may have the same position.
-        let least = self.older.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
-        self.older.push((revision.max(least), place));
+        let min_revision = self.base_versions.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
+        self.base_versions.push((revision.max(min_revision), location));
     }
 }
 
-impl Picture {
-    /// A walk over the changes after `revision`. It may begin below the compaction revision, as far as a move keeps the history.
-    pub fn walk_after(&self, revision: u64) -> Walk {
-        let first = self.store.first_of(revision + 1);
-        Walk { first, skips_older: true, stage: Stage::Link(first), ..Walk::default() }
+impl ReadView {
+    /// Starts a walk over the changes after `revision`. It may begin below the compaction revision if a move has retained that
+    /// history.
+    pub fn walk_after(&self, revision: u64) -> HistoryCursor {
+        let first_change = self.store.first_change_at(revision + 1);
+        HistoryCursor {
+            first_change,
+            skip_base: true,
+            phase: Phase::LinkChanges(first_change),
+            ..HistoryCursor::default()
+        }
     }
 
     /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
-    pub fn walk(&self, walk: &mut Walk, visits: &mut usize, each: impl FnMut(&Past<'_>)) -> bool {
-        *visits = self.visits(*visits);
-        self.slice(|store| store.walk(walk, visits, each))
+    pub fn walk(
+        &self,
+        cursor: &mut HistoryCursor,
+        visits: &mut usize,
+        visitor: impl FnMut(&KeyChange<'_>),
+    ) -> bool {
+        *visits = self.visit_budget(*visits);
+        self.with_store(|store| store.walk(cursor, visits, visitor))
     }
 
     /// Every lease with its granted TTL in seconds.
     pub fn all_leases(&self) -> impl Iterator<Item = (u64, u64)> {
         self.store.tables[super::LEASES].ascend(Bound::Unbounded).filter_map(|(key, value)| {
             let id = key.to_vec().try_into().map(u64::from_be_bytes).ok()?;
-            Some((id, super::lease::Term::decode(value)?.ttl_s))
+            Some((id, super::lease::LeaseRecord::decode(value)?.ttl_s))
         })
     }
 }
 
 impl Store {
-    fn walk(&self, walk: &mut Walk, visits: &mut usize, mut each: impl FnMut(&Past<'_>)) -> bool {
-        let granted = *visits;
-        while !self.pauses(*visits, granted) {
-            match std::mem::take(&mut walk.stage) {
-                Stage::Begin => {
-                    walk.first = self.first_of(self.compacted + 1);
-                    walk.stage = Stage::Gather(Vec::new());
+    fn walk(
+        &self,
+        cursor: &mut HistoryCursor,
+        visits: &mut usize,
+        mut visitor: impl FnMut(&KeyChange<'_>),
+    ) -> bool {
+        let initial_budget = *visits;
+        while !self.should_yield(*visits, initial_budget) {
+            match std::mem::take(&mut cursor.phase) {
+                Phase::Begin => {
+                    cursor.first_change = self.first_change_at(self.compacted + 1);
+                    cursor.phase = Phase::ScanKeys(Vec::new());
                 }
-                Stage::Gather(from) => {
-                    walk.stage = Stage::Link(walk.first);
+                Phase::ScanKeys(start_key) => {
+                    cursor.phase = Phase::LinkChanges(cursor.first_change);
                     let mut key = Vec::new();
-                    for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(&from)) {
+                    for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(&start_key)) {
                         stored_key.copy_to(&mut key);
-                        if self.pauses(*visits, granted) {
-                            walk.stage = Stage::Gather(key);
+                        if self.should_yield(*visits, initial_budget) {
+                            cursor.phase = Phase::ScanKeys(key);
                             break;
                         }
                         *visits -= 1;
-                        let (change, version) = opened(record);
-                        if version.lives() && version.modified() <= self.compacted {
-                            let place = Place::Table { at: walk.keys.len(), length: key.len() as u16 };
-                            walk.found(version, change, place);
-                            walk.keys.extend_from_slice(&key);
+                        let (change, version) = split_record(record);
+                        if version.is_live() && version.mod_revision() <= self.compacted {
+                            let location =
+                                Location::Table { offset: cursor.keys.len(), length: key.len() as u16 };
+                            cursor.add_base_version(version, change, location);
+                            cursor.keys.extend_from_slice(&key);
                         }
                     }
                 }
-                Stage::Link(mut at) => {
-                    for entry in self.trail.from(at).take(*visits) {
-                        walk.next.push(0);
-                        if let Some(older) = entry.follows.and_then(|older| older.checked_sub(walk.first)) {
-                            walk.next[older as usize] = (entry.number - walk.first - older) as u32;
-                        } else if let Some((version, change)) = Change::of(entry).before().zip(entry.follows)
-                            && !walk.skips_older
+                Phase::LinkChanges(mut position) => {
+                    for entry in self.history.iter_from(position).take(*visits) {
+                        cursor.next_distances.push(0);
+                        if let Some(predecessor) = entry
+                            .previous
+                            .and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
                         {
-                            walk.found(version, change, Place::Trail(entry.number));
+                            cursor.next_distances[predecessor as usize] =
+                                (entry.number - cursor.first_change - predecessor) as u32;
+                        } else if let Some((version, change)) =
+                            Change::parse(entry).previous().zip(entry.previous)
+                            && !cursor.skip_base
+                        {
+                            cursor.add_base_version(version, change, Location::History(entry.number));
                         }
-                        at = entry.number + 1;
+                        position = entry.number + 1;
                         *visits -= 1;
                     }
-                    walk.stage = if at >= self.trail.end() { Stage::Older(0) } else { Stage::Link(at) };
+                    cursor.phase = if position >= self.history.end() {
+                        Phase::EmitBase(0)
+                    } else {
+                        Phase::LinkChanges(position)
+                    };
                 }
-                Stage::Older(at) => {
-                    walk.sort_one();
-                    let Some(&(revision, place)) = walk.older.get(at) else {
-                        walk.unsorted.shrink_to_fit();
-                        walk.stage = Stage::Later(walk.first, walk.first);
+                Phase::EmitBase(position) => {
+                    cursor.sort_one();
+                    let Some(&(revision, location)) = cursor.base_versions.get(position) else {
+                        cursor.unsorted.shrink_to_fit();
+                        cursor.phase = Phase::EmitChanges(cursor.first_change, cursor.first_change);
                         continue;
                     };
-                    walk.stage = Stage::Older(at + 1);
+                    cursor.phase = Phase::EmitBase(position + 1);
                     *visits -= 1;
-                    let found = match place {
-                        Place::Table { at, length } => {
-                            let key = &walk.keys[at..at + usize::from(length)];
-                            self.at(key, NOW).map(|version| (version.record(key), None))
+                    let base_record = match location {
+                        Location::Table { offset: position, length } => {
+                            let key = &cursor.keys[position..position + usize::from(length)];
+                            self.get_at(key, LATEST).map(|version| (version.record(key), None))
                         }
-                        Place::Trail(number) => self
-                            .trail
-                            .entry(number)
-                            .map(Change::of)
-                            .and_then(|next| Some((next.before()?.record(next.key), Some(next.revision)))),
+                        Location::History(number) => {
+                            self.history.entry(number).map(Change::parse).and_then(|next| {
+                                Some((next.previous()?.record(next.key), Some(next.revision)))
+                            })
+                        }
                     };
-                    if let Some((record, until)) = found {
+                    if let Some((record, replaced_at)) = base_record {
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-                        each(&Past { until, ..Past::of(revision, record) });
+                        visitor(&KeyChange { replaced_at, ..KeyChange::new(revision, record) });
                     }
                 }
-                Stage::Later(at, first) => {
-                    let Some(entry) = self.trail.entry(at) else { return true };
-                    let change = Change::of(entry);
+                Phase::EmitChanges(position, first_change) => {
+                    let Some(entry) = self.history.entry(position) else { return true };
+                    let change = Change::parse(entry);
                     if change.revision > self.revision {
                         return true; // The change belongs to an unfinished command.
                     }
-                    let before = at.checked_sub(1).and_then(|before| self.trail.entry(before));
-                    let is_same = before.is_some_and(|before| Change::of(before).revision == change.revision);
-                    let first = if is_same && at > walk.first { first } else { at };
-                    walk.stage = Stage::Later(at + 1, first);
+                    let prior = position.checked_sub(1).and_then(|prior| self.history.entry(prior));
+                    let is_same_revision =
+                        prior.is_some_and(|prior| Change::parse(prior).revision == change.revision);
+                    let first_change = if is_same_revision && position > cursor.first_change {
+                        first_change
+                    } else {
+                        position
+                    };
+                    cursor.phase = Phase::EmitChanges(position + 1, first_change);
                     *visits -= 1;
-                    let revision = (change.revision, (at - first) as u32);
+                    let revision = (change.revision, (position - first_change) as u32);
                     let key = change.key;
-                    let replaced = change.before().map(|before| before.record(key));
-                    if change.deletion {
-                        let record = Record { modified: revision.0, ..Record::of(key) };
-                        each(&Past { revision, is_deletion: true, record, replaced, until: None });
+                    let previous = change.previous().map(|prior| prior.record(key));
+                    if change.is_deletion {
+                        let record = Record { mod_revision: revision.0, ..Record::from_key(key) };
+                        visitor(&KeyChange {
+                            revision,
+                            is_deletion: true,
+                            record,
+                            previous,
+                            replaced_at: None,
+                        });
                         continue;
                     }
-                    let (made, until) = match walk.next[(at - walk.first) as usize] {
-                        0 => (self.tables[KEYS].get(key).map(|record| self.version_of(record)), None),
-                        far => {
-                            let next = self.trail.entry(at + u64::from(far)).map(Change::of);
-                            (next.and_then(|next| next.before()), next.map(|next| next.revision))
+                    let (new_version, replaced_at) = match cursor.next_distances
+                        [(position - cursor.first_change) as usize]
+                    {
+                        0 => (self.tables[KEYS].get(key).map(|record| self.parse_version(record)), None),
+                        distance => {
+                            let next = self.history.entry(position + u64::from(distance)).map(Change::parse);
+                            (next.and_then(|next| next.previous()), next.map(|next| next.revision))
                         }
                     };
-                    if let Some(record) = made.map(|version| version.record(key)) {
+                    if let Some(record) = new_version.map(|version| version.record(key)) {
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-                        each(&Past { revision, is_deletion: false, record, replaced, until });
+                        visitor(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });
                     }
                 }
             }

@@ -1,165 +1,173 @@
-//! Builds and maintains the copy of another system's keys. Every command here is small enough for one turn.
+//! Builds and maintains the copy of the source system's keys during a move. Every command here is small enough for one turn.
 
 use std::ops::Bound;
 
 use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, work};
-use quorate_state::Trail;
+use quorate_state::History;
 
-use super::auth::Users;
-use super::changes::Past;
-use super::lease::{Term, span};
+use super::auth::AuthSnapshot;
+use super::changes::KeyChange;
+use super::lease::{LeaseRecord, ttl_nanos};
+use super::move_state::Verification;
 use super::ops::{KEY_MAX, PutRef, Record, reply_flag};
-use super::source::Proof;
-use super::store::{ATTACHED, KEYS, LEASES, Store, opened};
-use super::{Detail, Kv, SLICE_DELETES};
+use super::store::{KEYS, LEASE_KEYS, LEASES, Store, split_record};
+use super::{DELETES_PER_TURN, Kv, WatchDetail};
 use crate::reply::Status;
-use crate::{Effects, Stamp};
+use crate::{ApplyContext, Effects};
 
-/// Appends a change for `Move::Load` or `Move::Follow`: `sub-revision u64 | record`.
-pub fn put_change(past: &Past<'_>, out: &mut Vec<u8>) {
-    let version = if past.is_deletion { 0 } else { past.record.version };
-    out.extend_from_slice(&u64::from(past.revision.1).to_le_bytes());
-    Record { modified: past.revision.0, version, ..past.record }.write(true, out);
+/// Appends a change for `MoveOp::Load` or `MoveOp::Follow`, encoded as `sub-revision u64 | record`.
+pub fn put_change(change: &KeyChange<'_>, out: &mut Vec<u8>) {
+    let version = if change.is_deletion { 0 } else { change.record.version };
+    out.extend_from_slice(&u64::from(change.revision.1).to_le_bytes());
+    Record { mod_revision: change.revision.0, version, ..change.record }.write(true, out);
 }
 
 /// Parses all changes first, so that a malformed command changes nothing.
-pub(super) fn changes(mut bytes: &[u8]) -> Result<Vec<Past<'_>>, Status> {
-    let mut all = Vec::new();
-    while let Some((sub, rest)) = bytes.split_first_chunk() {
+pub(super) fn parse_changes(mut bytes: &[u8]) -> Result<Vec<KeyChange<'_>>, Status> {
+    let mut changes = Vec::new();
+    while let Some((sub_revision, rest)) = bytes.split_first_chunk() {
         bytes = rest;
-        let record = Record::take(&mut bytes).filter(|record| (1..=KEY_MAX).contains(&record.key.len()));
+        let record = Record::decode(&mut bytes).filter(|record| (1..=KEY_MAX).contains(&record.key.len()));
         let record = record.ok_or(Status::Malformed)?;
-        all.push(Past::of((record.modified, u64::from_le_bytes(*sub) as u32), record));
+        changes.push(KeyChange::new((record.mod_revision, u64::from_le_bytes(*sub_revision) as u32), record));
     }
-    Ok(all)
+    Ok(changes)
 }
 
 impl Kv {
-    /// Removes a slice of the keys and leases, and the history with the last slice. Returns `MORE` while data remains.
+    /// Removes a bounded number of keys and leases. The last call also clears the history. Returns `MORE` while data remains.
     pub(super) fn clear(&mut self, effects: &mut Effects) -> u16 {
-        effects.work = work::TURN;
+        effects.work = work::TURN_BUDGET;
         let store = &mut self.store;
-        let first = |table: usize| -> Vec<Vec<u8>> {
+        let first_keys = |table: usize| -> Vec<Vec<u8>> {
             store.tables[table]
                 .ascend(Bound::Unbounded)
-                .take(SLICE_DELETES)
+                .take(DELETES_PER_TURN)
                 .map(|(key, _)| key.to_vec())
                 .collect()
         };
-        let [attached, leases] = [ATTACHED, LEASES].map(first);
+        let [attached, leases] = [LEASE_KEYS, LEASES].map(first_keys);
         let had_keys = !store.tables[KEYS].is_empty();
-        for _ in 0..SLICE_DELETES {
+        for _ in 0..DELETES_PER_TURN {
             let Some(key) = store.tables[KEYS].first_from(&[]).map(|(key, _)| key.to_vec()) else { break };
-            store.forget(&key);
-            store.tables[KEYS].trim_loans();
+            store.purge(&key);
+            store.tables[KEYS].trim_read_cache();
         }
-        attached.iter().for_each(|key| _ = store.tables[ATTACHED].remove(key));
+        attached.iter().for_each(|key| _ = store.tables[LEASE_KEYS].remove(key));
         for lease in leases.iter().filter_map(|lease| lease[..].try_into().ok()) {
-            self.end_lease(u64::from_be_bytes(lease));
+            self.remove_lease(u64::from_be_bytes(lease));
         }
-        self.freeing = false;
+        self.is_freeing = false;
         if had_keys || !(attached.is_empty() && leases.is_empty()) {
             return reply_flag::MORE;
         }
         let store = &mut self.store;
-        store.freed = std::mem::take::<Trail>(&mut store.trail).end();
-        store.trail.start_at(store.freed);
-        (store.revision, store.compacted, store.past_bytes, self.source.partial) = (1, 0, 0, 0);
+        store.freed_changes = std::mem::take::<History>(&mut store.history).end();
+        store.history.start_at(store.freed_changes);
+        (store.revision, store.compacted, store.change_bytes, self.move_state.partial_changes) = (1, 0, 0, 0);
         0
     }
 
     /// Adds one version from a snapshot. Versions must arrive in the order of their revisions.
-    pub(super) fn import(&mut self, past: &Past<'_>) {
-        let record = &past.record;
-        self.store.revision = self.store.revision.max(past.revision.0);
-        let (before, lease) = if past.is_deletion {
-            (self.store.delete(past.revision.0, record.key), 0)
+    pub(super) fn import(&mut self, change: &KeyChange<'_>) {
+        let record = &change.record;
+        self.store.revision = self.store.revision.max(change.revision.0);
+        let (previous, lease) = if change.is_deletion {
+            (self.store.delete(change.revision.0, record.key), 0)
         } else {
-            let origin = Some((record.create, record.version));
-            (self.store.put_as(past.revision, record.key, record.value, record.lease, origin), record.lease)
+            let origin = Some((record.create_revision, record.version));
+            (
+                self.store.put_with_metadata(change.revision, record.key, record.value, record.lease, origin),
+                record.lease,
+            )
         };
-        self.attach(record.key, before.map_or(0, |before| before.lease), lease);
+        self.attach(record.key, previous.map_or(0, |previous| previous.lease), lease);
     }
 
     pub(super) fn load(&mut self, bytes: &[u8], effects: &mut Effects) -> Result<(), Status> {
-        let all = changes(bytes)?;
-        all.iter().for_each(|past| self.import(past));
-        effects.work = (4 * all.len() + self.moved()) * work::RECORD;
+        let changes = parse_changes(bytes)?;
+        changes.iter().for_each(|change| self.import(change));
+        effects.work = (4 * changes.len() + self.take_copy_cost()) * work::RECORD_COST;
         Ok(())
     }
 
-    /// Applies changes with their own numbers. A revision may span several commands, and becomes visible with the last one.
-    pub(super) fn follow(
+    /// Applies the source's changes with their original revisions. A revision may span several commands, and becomes visible with
+    /// the last one.
+    pub(super) fn apply_source_changes(
         &mut self,
-        at: &Stamp,
-        after: (u64, u32),
+        ctx: &ApplyContext,
+        expected_position: (u64, u32),
         bytes: &[u8],
-        complete: u64,
+        complete_revision: u64,
         effects: &mut Effects,
     ) -> Result<(), Status> {
-        let all = changes(bytes)?;
-        let mut position = (self.store.revision, self.source.partial);
-        let mut is_gapless = position == after;
-        for past in &all {
-            let (revision, sub) = past.revision;
-            is_gapless &= (revision, sub) == (position.0 + 1, position.1)
-                || position.1 > 0 && (revision, sub) == (position.0 + 2, 0);
-            position = (revision.saturating_sub(1), sub + 1);
+        let changes = parse_changes(bytes)?;
+        // `position` is (last complete revision, changes applied of the next revision). Each change must either continue that
+        // next revision or begin the one after it.
+        let mut position = (self.store.revision, self.move_state.partial_changes);
+        let mut is_gapless = position == expected_position;
+        for change in &changes {
+            let (revision, sub_revision) = change.revision;
+            is_gapless &= (revision, sub_revision) == (position.0 + 1, position.1)
+                || position.1 > 0 && (revision, sub_revision) == (position.0 + 2, 0);
+            position = (revision.saturating_sub(1), sub_revision + 1);
         }
-        is_gapless &= complete == position.0 || position.1 > 0 && complete == position.0 + 1;
+        is_gapless &=
+            complete_revision == position.0 || position.1 > 0 && complete_revision == position.0 + 1;
         if !is_gapless && !planted::is(Bug::FollowOverGap) {
             return Err(Status::Stale);
         }
-        let mut run = self.begin_run();
-        run.sub = self.source.partial;
-        if run.sub > 0 && self.watched.get() != Detail::Nothing {
-            super::write::begin_group(&mut run, effects);
-            run.untold = true; // The first events of this revision were not kept.
+        let mut execution = self.begin_execution();
+        execution.sub_revision = self.move_state.partial_changes;
+        if execution.sub_revision > 0 && self.watch_detail.get() != WatchDetail::Off {
+            super::write::begin_group(&mut execution, effects);
+            execution.events_omitted = true; // The first events of this revision were not kept.
         }
-        for past in &all {
-            let (Past { revision: (revision, sub), .. }, record) = (*past, past.record);
-            if sub == 0 {
-                self.commit(&mut run, effects);
-                run = run.anew(0, self.store.revision);
+        for change in &changes {
+            let (KeyChange { revision: (revision, sub_revision), .. }, record) = (*change, change.record);
+            if sub_revision == 0 {
+                self.commit(&mut execution, effects);
+                execution = execution.reset(0, self.store.revision);
             }
-            let agrees = if past.is_deletion {
-                self.delete_one(record.key, false, &mut run, effects);
-                run.sub > sub
+            let is_consistent = if change.is_deletion {
+                self.delete_key(record.key, false, &mut execution, effects);
+                execution.sub_revision > sub_revision
             } else {
                 self.put(
                     &PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 },
-                    &mut run,
+                    &mut execution,
                     effects,
                 );
-                let written = self.store.written();
-                (written.create(), written.version()) == (record.create, record.version)
+                let written = self.store.last_written();
+                (written.create_revision(), written.version()) == (record.create_revision, record.version)
             };
-            run.sub = sub + 1;
-            if !agrees {
+            execution.sub_revision = sub_revision + 1;
+            if !is_consistent {
                 let failure =
                     Some(format!("revision {revision} does not continue the copy's version of its key"));
-                self.note_proof(Proof { revision, wall_ms: at.wall_ms, failure });
+                self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
             }
         }
-        self.source.partial = run.sub;
-        if complete > self.store.revision {
-            self.commit(&mut run, effects);
-            self.source.partial = 0;
-        } else if let Some(start) = run.group {
+        self.move_state.partial_changes = execution.sub_revision;
+        if complete_revision > self.store.revision {
+            self.commit(&mut execution, effects);
+            self.move_state.partial_changes = 0;
+        } else if let Some(start) = execution.group_offset {
             effects.changes.truncate(start);
         }
-        self.ended = run;
-        effects.work = (4 * all.len() + self.moved()) * work::RECORD;
-        self.free(2 * all.len(), 1);
+        self.spare_execution = execution;
+        effects.work = (4 * changes.len() + self.take_copy_cost()) * work::RECORD_COST;
+        self.free_history(2 * changes.len(), 1);
         Ok(())
     }
 
-    /// The keys of a removed lease stay: their deletions arrive as changes.
-    pub(super) fn copy_leases(&mut self, all: &[(u64, u64)], now: Nanos, effects: &mut Effects) {
-        effects.work = 2 * all.len() * work::RECORD;
-        for &(lease, ttl_s) in all {
-            self.end_lease(lease);
+    /// Copies the source's leases, given as (id, TTL). A TTL of 0 removes the lease but not its keys, whose deletions arrive as
+    /// changes.
+    pub(super) fn copy_leases(&mut self, leases: &[(u64, u64)], now: Nanos, effects: &mut Effects) {
+        effects.work = 2 * leases.len() * work::RECORD_COST;
+        for &(lease, ttl_s) in leases {
+            self.remove_lease(lease);
             if ttl_s > 0 {
                 self.add_lease(lease, ttl_s, now);
             }
@@ -167,29 +175,29 @@ impl Kv {
     }
 
     pub(super) fn add_lease(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
-        Term { ttl_s, renewed: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
-        self.timers.set(lease, span(ttl_s), now);
+        LeaseRecord { ttl_s, renewed_at: Nanos(0) }.put(lease, &mut self.store.tables[LEASES]);
+        self.timers.set(lease, ttl_nanos(ttl_s), now);
     }
 
     pub(super) fn copy_users(
         &mut self,
-        users: Users,
+        users: AuthSnapshot,
         secret: [u8; 32],
         effects: &mut Effects,
     ) -> Result<(), Status> {
-        effects.work = work::TURN;
+        effects.work = work::TURN_BUDGET;
         self.auth.replace(users, secret)?;
-        self.keep_auth();
-        self.send_watchers_to_history(effects);
+        self.store_auth();
+        self.force_watch_resync(effects);
         Ok(())
     }
 }
 
 impl Store {
-    /// Removes a key's record without a trace in the history.
-    fn forget(&mut self, key: &[u8]) {
-        if let Some(record) = self.tables[KEYS].get(key).filter(|record| opened(record).1.lives()) {
-            self.live -= 1;
+    /// Removes a key's record without adding a history entry.
+    fn purge(&mut self, key: &[u8]) {
+        if let Some(record) = self.tables[KEYS].get(key).filter(|record| split_record(record).1.is_live()) {
+            self.live_keys -= 1;
             self.live_bytes -= (key.len() + record.len()) as u64;
         }
         self.tables[KEYS].remove(key);

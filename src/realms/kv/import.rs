@@ -3,36 +3,36 @@
 use quorate_base::Nanos;
 
 use super::Kv;
-use super::auth::Users;
-use super::changes::Past;
+use super::auth::AuthSnapshot;
+use super::changes::KeyChange;
 use super::ops::KEY_MAX;
 use crate::Status;
 
 /// The number of changes that `finish` frees in one step.
-const SLICE: usize = 10_000;
+const FREES_PER_STEP: usize = 10_000;
 
 #[derive(Default)]
-pub struct Import {
+pub struct KvImporter {
     kv: Kv,
 }
 
-impl Import {
+impl KvImporter {
     /// Adds a change. Changes must arrive in revision order.
-    pub fn change(&mut self, past: &Past<'_>) -> Result<(), Status> {
-        if past.record.key.len() > KEY_MAX {
+    pub fn add_change(&mut self, change: &KeyChange<'_>) -> Result<(), Status> {
+        if change.record.key.len() > KEY_MAX {
             return Err(Status::KeyLength);
         }
-        self.kv.import(past);
+        self.kv.import(change);
         Ok(())
     }
 
     /// Adds a lease, which starts with its full TTL.
-    pub fn lease(&mut self, id: u64, ttl_s: u64) {
+    pub fn add_lease(&mut self, id: u64, ttl_s: u64) {
         self.kv.add_lease(id, ttl_s, Nanos(0));
     }
 
-    /// `secret` is the key that signs tokens.
-    pub fn users(&mut self, users: Users, secret: [u8; 32]) -> Result<(), Status> {
+    /// Replaces all users and roles. `secret` is the key that signs tokens.
+    pub fn set_auth(&mut self, users: AuthSnapshot, secret: [u8; 32]) -> Result<(), Status> {
         self.kv.auth.replace(users, secret)
     }
 
@@ -41,8 +41,8 @@ impl Import {
         let kv = &mut self.kv;
         kv.store.revision = kv.store.revision.max(revision).max(compacted);
         kv.store.compacted = compacted;
-        while !kv.store.free(SLICE, 1, compacted) {}
-        kv.keep_auth();
+        while !kv.store.free_history(FREES_PER_STEP, 1, compacted) {}
+        kv.store_auth();
         self.kv
     }
 }

@@ -1,5 +1,6 @@
-//! The limits on the reads within a command. Other writes wait for them, so a small request must not repeat a large read. These
-//! limits only cut the reply, which then has the flag `PARTIAL`. They never change the command's effect on the keys.
+//! Limits on the reads within a command. Such reads block other writes, so a small request must not be able to repeat a large
+//! read many times. The limits only truncate the reply and set its `PARTIAL` flag. They never change the command's effect on the
+//! keys.
 
 use quorate_state::Table;
 
@@ -7,16 +8,16 @@ use super::Kv;
 use super::ops::{ArchivedRange, ArchivedSort, flag};
 use super::store::{KEYS, Store};
 
-/// A command's reply takes no further record once it has this size.
-pub(super) const REPLY_BYTES: usize = 4 << 20;
+/// No more records are added to a command's reply once it has reached this size.
+pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 
-/// A command begins no further range once its reads have spanned this many records.
+/// A command starts no more range reads once it has scanned this many records.
 pub(super) const SCANNED_MAX: u64 = 100_000;
 
-/// The number of records in a range that has an end.
-pub(super) fn records_in(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
-    let upto = if end == [0] { table.len() } else { table.rank(end) };
-    upto.saturating_sub(table.rank(key))
+/// Counts the records in `key..end`. `end` must not be empty.
+pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
+    let end_rank = if end == [0] { table.len() } else { table.rank(end) };
+    end_rank.saturating_sub(table.rank(key))
 }
 
 impl Store {
@@ -26,29 +27,30 @@ impl Store {
         self.tables[KEYS].should_pause()
     }
 
-    /// Whether a scan stops with `left` of its `granted` visits. Blocking reads never stop it before its first record.
+    /// Whether a scan stops with `remaining` of its `initial_budget` visits. Blocking reads never stop it before its first record.
     #[inline]
-    pub fn pauses(&self, left: usize, granted: usize) -> bool {
-        left == 0 || left < granted && self.should_pause()
+    pub fn should_yield(&self, remaining: usize, initial_budget: usize) -> bool {
+        remaining == 0 || remaining < initial_budget && self.should_pause()
     }
 }
 
 impl Kv {
-    /// The records that a read of a range may visit. This depends only on the replicated state, as exactly-once replies require.
+    /// The number of records that a range read may visit. It depends only on the replicated state, as exactly-once replies
+    /// require.
     pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
-        let all = records_in(&self.store.tables[KEYS], bounds);
+        let total = count_records(&self.store.tables[KEYS], bounds);
         let limit = range.limit.to_native();
         let stops_early =
             limit > 0 && range.sort == ArchivedSort::Key || range.flags.to_native() & flag::COUNT_ONLY != 0;
-        match stops_early && !range.filters() && range.revision == 0 {
-            true => all.min(u64::from(limit) + records_in(&self.store.deleted, bounds)),
-            false => all,
+        match stops_early && !range.has_filters() && range.revision == 0 {
+            true => total.min(u64::from(limit) + count_records(&self.store.deleted, bounds)),
+            false => total,
         }
     }
 
-    /// Whether a range that has an end holds only deleted keys.
+    /// Whether a range holds only deleted keys. The range's end must not be empty.
     pub(super) fn is_all_deleted(&self, bounds: (&[u8], &[u8])) -> bool {
-        records_in(&self.store.tables[KEYS], bounds) == records_in(&self.store.deleted, bounds)
+        count_records(&self.store.tables[KEYS], bounds) == count_records(&self.store.deleted, bounds)
     }
 }

@@ -6,27 +6,28 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use super::execution::PlanItem;
 use super::ops::{
-    ArchivedCompare, ArchivedMust, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX, flag,
+    ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX,
+    flag,
 };
-use super::run::Item;
-use super::store::{KEYS, NOW, Version};
-use super::{Kv, VISITS};
-use crate::Flow;
+use super::store::{KEYS, LATEST, Version};
+use super::{Kv, VISITS_PER_TURN};
+use crate::Progress;
 use crate::reply::Status;
 
 /// The records that all compares of a transaction may visit.
-const COMPARED_MAX: usize = VISITS + TXN_STEPS_MAX;
+const COMPARED_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
 
 #[derive(Default)]
-pub(super) struct Planning {
-    /// The results of `Kv::kept_bytes`.
-    kept: BTreeMap<Vec<u8>, Option<usize>>,
+pub(super) struct PlanState {
+    /// The results of `Kv::current_value_len`.
+    value_lengths: BTreeMap<Vec<u8>, Option<usize>>,
     /// The results of the finished compares, in the order of their evaluation.
     results: Vec<bool>,
-    visited: usize,
+    visited_count: usize,
     /// The key at which the next compare continues, and whether it has found any key.
-    paused: Option<(Vec<u8>, bool)>,
+    resume_point: Option<(Vec<u8>, bool)>,
 }
 
 impl Kv {
@@ -35,136 +36,143 @@ impl Kv {
         &mut self,
         op: &ArchivedOp,
         txn: &ArchivedTxn,
-        plan: &mut Vec<Item>,
-        visits: &mut usize,
-    ) -> Result<Flow, Status> {
-        if self.store.tables[KEYS].away() > 0 && self.read_kept(txn) == Flow::Again {
-            return Ok(Flow::Again);
+        plan: &mut Vec<PlanItem>,
+        budget: &mut usize,
+    ) -> Result<Progress, Status> {
+        if self.store.tables[KEYS].evicted_count() > 0 && self.load_value_lengths(txn) == Progress::Pending {
+            return Ok(Progress::Pending);
         }
-        let result = self.admits(op).and_then(|()| self.choose(txn, 0, plan, &mut 0));
-        if result != Ok(Flow::Done) {
+        let result = self.admit(op).and_then(|()| self.plan_node(txn, 0, plan, &mut 0));
+        if result != Ok(Progress::Done) {
             plan.clear();
         }
-        if result != Ok(Flow::Again) {
-            *visits = visits.saturating_sub(std::mem::take(&mut self.planning.visited));
-            self.planning.kept.clear();
-            self.planning.results.clear();
+        if result != Ok(Progress::Pending) {
+            *budget = budget.saturating_sub(std::mem::take(&mut self.plan_state.visited_count));
+            self.plan_state.value_lengths.clear();
+            self.plan_state.results.clear();
         }
         result
     }
 
     /// The length of a key's value, for a put that keeps the value or the lease.
-    pub(super) fn kept_bytes(&self, key: &[u8]) -> Option<usize> {
-        let saved = self.planning.kept.get(key).copied();
-        saved.unwrap_or_else(|| self.store.at(key, NOW).map(|version| version.value().len()))
+    pub(super) fn current_value_len(&self, key: &[u8]) -> Option<usize> {
+        let cached = self.plan_state.value_lengths.get(key).copied();
+        cached.unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
     }
 
-    fn read_kept(&mut self, txn: &ArchivedTxn) -> Flow {
+    fn load_value_lengths(&mut self, txn: &ArchivedTxn) -> Progress {
         for step in txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter())) {
             if let ArchivedStep::Put(put) = step
-                && put.lying().flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
-                && !self.planning.kept.contains_key(&put.key[..])
+                && put.as_put_ref().flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
+                && !self.plan_state.value_lengths.contains_key(&put.key[..])
             {
                 if self.store.should_pause() {
-                    return Flow::Again;
+                    return Progress::Pending;
                 }
-                self.planning.kept.insert(put.key.to_vec(), self.kept_bytes(&put.key));
+                self.plan_state.value_lengths.insert(put.key.to_vec(), self.current_value_len(&put.key));
             }
         }
-        Flow::Done
+        Progress::Done
     }
 
-    /// Evaluates a node's compares against the state before the transaction, and appends its steps to the plan. `nth` counts
+    /// Evaluates a node's compares against the state before the transaction, and appends its steps to the plan. `compare_index` counts
     /// the compares.
-    fn choose(
+    fn plan_node(
         &mut self,
         txn: &ArchivedTxn,
         node: usize,
-        plan: &mut Vec<Item>,
-        nth: &mut usize,
-    ) -> Result<Flow, Status> {
+        plan: &mut Vec<PlanItem>,
+        compare_index: &mut usize,
+    ) -> Result<Progress, Status> {
         let branches = &txn.nodes[node];
         let mut succeeded = true;
         for compare in branches.compares.iter() {
-            if *nth == self.planning.results.len() {
-                let Some(holds) = self.holds(compare)? else { return Ok(Flow::Again) };
-                self.planning.results.push(holds);
+            if *compare_index == self.plan_state.results.len() {
+                let Some(is_satisfied) = self.evaluate_compare(compare)? else {
+                    return Ok(Progress::Pending);
+                };
+                self.plan_state.results.push(is_satisfied);
             }
-            *nth += 1;
-            if !self.planning.results[*nth - 1] {
+            *compare_index += 1;
+            if !self.plan_state.results[*compare_index - 1] {
                 succeeded = false;
                 break;
             }
         }
-        plan.push(Item::Enter { succeeded });
+        plan.push(PlanItem::BeginTxn { succeeded });
         let branch = if succeeded { &branches.then } else { &branches.otherwise };
-        for (at, step) in branch.iter().enumerate() {
+        for (index, step) in branch.iter().enumerate() {
             match step {
                 ArchivedStep::Node(next) => {
-                    if self.choose(txn, next.to_native() as usize, plan, nth)? == Flow::Again {
-                        return Ok(Flow::Again);
+                    if self.plan_node(txn, next.to_native() as usize, plan, compare_index)?
+                        == Progress::Pending
+                    {
+                        return Ok(Progress::Pending);
                     }
                 }
                 ArchivedStep::Put(put) => {
-                    self.may_put(&put.lying())?;
-                    plan.push(Item::Step { node, then: succeeded, at });
+                    self.check_put(&put.as_put_ref())?;
+                    plan.push(PlanItem::Step { node, is_then: succeeded, index });
                 }
                 ArchivedStep::Range(range) => {
-                    self.readable(range.revision.to_native())?;
-                    plan.push(Item::Step { node, then: succeeded, at });
+                    self.resolve_revision(range.revision.to_native())?;
+                    plan.push(PlanItem::Step { node, is_then: succeeded, index });
                 }
-                ArchivedStep::Delete(_) => plan.push(Item::Step { node, then: succeeded, at }),
+                ArchivedStep::Delete(_) => plan.push(PlanItem::Step { node, is_then: succeeded, index }),
             }
         }
-        plan.push(Item::Leave);
-        Ok(Flow::Done)
+        plan.push(PlanItem::EndTxn);
+        Ok(Progress::Done)
     }
 
     /// Returns `None` if the compare continues in the next turn.
-    fn holds(&mut self, compare: &ArchivedCompare) -> Result<Option<bool>, Status> {
+    fn evaluate_compare(&mut self, compare: &ArchivedCompare) -> Result<Option<bool>, Status> {
         if self.store.should_pause() {
             return Ok(None);
         }
-        let judge = |order: Ordering| match compare.must_be {
-            ArchivedMust::Equal => order.is_eq(),
-            ArchivedMust::Greater => order.is_gt(),
-            ArchivedMust::Less => order.is_lt(),
-            ArchivedMust::NotEqual => order.is_ne(),
+        let satisfies = |order: Ordering| match compare.op {
+            ArchivedCompareOp::Equal => order.is_eq(),
+            ArchivedCompareOp::Greater => order.is_gt(),
+            ArchivedCompareOp::Less => order.is_lt(),
+            ArchivedCompareOp::NotEqual => order.is_ne(),
         };
-        let against = |version: Option<Version<'_>>| {
-            let number = |actual: fn(&Version<'_>) -> u64, wanted: u64| {
-                judge(version.as_ref().map_or(0, actual).cmp(&wanted))
+        let matches_version = |version: Option<Version<'_>>| {
+            let compare_number = |actual: fn(&Version<'_>) -> u64, expected: u64| {
+                satisfies(version.as_ref().map_or(0, actual).cmp(&expected))
             };
             match &compare.target {
-                ArchivedTarget::Version(n) => number(|version| version.version(), n.to_native()),
-                ArchivedTarget::Create(n) => number(|version| version.create(), n.to_native()),
-                ArchivedTarget::Mod(n) => number(|version| version.modified(), n.to_native()),
+                ArchivedTarget::Version(n) => compare_number(|version| version.version(), n.to_native()),
+                ArchivedTarget::Create(n) => {
+                    compare_number(|version| version.create_revision(), n.to_native())
+                }
+                ArchivedTarget::Mod(n) => compare_number(|version| version.mod_revision(), n.to_native()),
                 ArchivedTarget::Lease(n) if self.level > 1 => {
                     let actual = version.as_ref().map_or(0, Version::lease) as i64;
-                    judge(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
+                    satisfies(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
                 }
-                ArchivedTarget::Lease(n) => number(|version| version.lease(), n.to_native()),
+                ArchivedTarget::Lease(n) => compare_number(|version| version.lease(), n.to_native()),
                 // Every value comparison fails for an absent key, even `NotEqual`.
                 ArchivedTarget::Value(value) => {
-                    version.is_some_and(|version| judge(version.value().cmp(value.as_slice())))
+                    version.is_some_and(|version| satisfies(version.value().cmp(value.as_slice())))
                 }
             }
         };
-        let paused = self.planning.paused.take();
-        let (from, mut any) = paused.as_ref().map_or((&compare.key[..], false), |(key, any)| (key, *any));
-        let (mut all, mut left) = (true, COMPARED_MAX - self.planning.visited);
-        let judged_at = self.judged_at();
-        let next = self.store.scan((from, &compare.end), judged_at, &mut left, |_, version| {
-            any = true;
-            all &= against(Some(version));
-            all
+        let resume_point = self.plan_state.resume_point.take();
+        let (from, mut found_any) =
+            resume_point.as_ref().map_or((&compare.key[..], false), |(key, found_any)| (key, *found_any));
+        let (mut all_match, mut remaining) = (true, COMPARED_MAX - self.plan_state.visited_count);
+        let revision = self.compare_revision();
+        let next = self.store.scan((from, &compare.end), revision, &mut remaining, |_, version| {
+            found_any = true;
+            all_match &= matches_version(Some(version));
+            all_match
         });
-        self.planning.visited = COMPARED_MAX - left;
+        self.plan_state.visited_count = COMPARED_MAX - remaining;
         match next {
-            None => Ok(Some(if any { all } else { against(None) })),
-            Some(_) if left == 0 => Err(Status::RangeTooLarge),
+            None => Ok(Some(if found_any { all_match } else { matches_version(None) })),
+            Some(_) if remaining == 0 => Err(Status::RangeTooLarge),
             Some(next) => {
-                self.planning.paused = Some((next, any));
+                self.plan_state.resume_point = Some((next, found_any));
                 Ok(None)
             }
         }

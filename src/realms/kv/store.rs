@@ -1,595 +1,649 @@
-//! The multi-version store beneath all operations of the realm.
+//! The multi-version (MVCC) store on which all operations of the realm are built.
 //!
-//! The table of keys holds the newest version of each key. A write overwrites it and moves the old version into the trail. Trail
+//! The `KEYS` table holds the newest version of each key. A write overwrites that version and moves it into the history. History
 //! entry n holds the key and revision of the n-th change, and the version that this change superseded. Each record in the table
 //! holds the number of the change that wrote it.
 
 use std::ops::Bound;
 
 use quorate_base::planted::{self, Bug};
+use quorate_state::history::{ChangeKind, Entry};
 use quorate_state::table;
-use quorate_state::trail::{Entry, Turn};
-use quorate_state::{Table, TableKey, Trail};
+use quorate_state::{History, Table, TableKey};
 
-use super::ops::{KEY_MAX, RECORD, Record, within};
+use super::ops::{KEY_MAX, RECORD_HEADER_BYTES, Record, in_range};
 
 /// The indexes of the realm's tables.
 pub const KEYS: usize = 0;
 pub const LEASES: usize = 1;
-pub const ATTACHED: usize = 2;
+pub const LEASE_KEYS: usize = 2;
 pub const META: usize = 3;
-pub const TABLES: usize = 4;
+pub const TABLE_COUNT: usize = 4;
 
 /// The size of the change number that precedes the version in a record of `KEYS`.
-const CHANGE: usize = 8;
+const CHANGE_NUMBER_BYTES: usize = 8;
 /// The size of a version's header: mod u64 | create u64 | version u64 | lease u64, as in a reply's record.
-const HEAD: usize = 32;
+const VERSION_HEADER_BYTES: usize = 32;
 /// A flag in the version field: a u32 sub-revision follows the header. A sub-revision of 0 is not stored.
-const HAS_SUB: u64 = 1 << 63;
-const SUB: usize = 4;
-/// The size of a trail entry's header: revision u64 | key length u16, which may carry the flag `DELETION`.
-const FRONT: usize = 10;
-/// The change was a deletion.
-const DELETION: u16 = 1 << 15;
+const HAS_SUB_REVISION: u64 = 1 << 63;
+const SUB_REVISION_BYTES: usize = 4;
+/// The size of a history entry's header: revision u64 | key length u16. The length may include `DELETION_FLAG`.
+const ENTRY_HEADER_BYTES: usize = 10;
+/// Set in the key length of a history entry if the change was a deletion.
+const DELETION_FLAG: u16 = 1 << 15;
 
-const _: () = assert!(8 + KEY_MAX <= table::KEY_MAX && KEY_MAX < DELETION as usize);
+const _: () = assert!(8 + KEY_MAX <= table::KEY_MAX && KEY_MAX < DELETION_FLAG as usize);
 
-/// Converts a key, with or without a lease id before it.
+/// Converts a validated key, optionally prefixed with a lease id, to a `TableKey`.
 pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
     TableKey::new(key).expect("a command's keys are checked before it runs")
 }
 
 /// If more keys than this were created or deleted since a revision, a count at that revision falls back to a scan.
-const TURNS_MAX: usize = 4_096;
-/// The number of such creations and deletions that cost one visit.
-const TURNS_PER_VISIT: usize = 8;
+const COUNT_CHANGES_MAX: usize = 4_096;
+/// The number of creations and deletions that a count may examine for the cost of one visit.
+const COUNT_CHANGES_PER_VISIT: usize = 8;
 
 /// A revision that reads the newest version, including one that an unfinished command has written.
-pub const NOW: u64 = u64::MAX;
+pub const LATEST: u64 = u64::MAX;
 
 pub struct Store {
-    /// - `KEYS` maps a key to its change number (u64) and version (see `HEAD`). Version 0 is a deletion that is not compacted
+    /// - `KEYS` maps a key to its change number (u64) and version (see `VERSION_HEADER_BYTES`). Version 0 is a deletion that is not compacted
     ///   yet.
-    /// - `LEASES` maps a lease (u64 BE) to its TTL in seconds (u64).
-    /// - `ATTACHED` has keys that consist of a lease (u64 BE) and a key, with empty values.
-    /// - `META`: see `super::Kv::settle`.
-    pub tables: [Table; TABLES],
+    /// - `LEASES` maps a lease (u64 BE) to its `LeaseRecord`.
+    /// - `LEASE_KEYS` has keys that consist of a lease (u64 BE) and a key, with empty values.
+    /// - `META` holds the realm's counters, settings, users and roles.
+    pub tables: [Table; TABLE_COUNT],
     /// One entry for each `Change`, linked to the previous change of the same key.
-    pub trail: Trail,
+    pub history: History,
     /// The set of keys whose record is a deletion. This derived index allows counting a range without a scan.
     pub deleted: Table,
     /// The revision of the last completed operation.
     pub revision: u64,
     /// The oldest readable revision.
     pub compacted: u64,
-    /// Changes below this number have been freed. The trail may release their memory later.
-    pub freed: u64,
-    /// Keys that exist, and the bytes of their records.
-    pub live: u64,
+    /// Changes below this number have been freed. `history` may release their memory later.
+    pub freed_changes: u64,
+    /// The number of keys that exist. `live_bytes` is the size of their records.
+    pub live_keys: u64,
     pub live_bytes: u64,
-    /// Bytes of the changes from `freed` on.
-    pub past_bytes: u64,
-    record: Vec<u8>,
+    /// The total size of the history entries that have not been freed.
+    pub change_bytes: u64,
+    record_buf: Vec<u8>,
     /// The bytes that writes have copied. They count against the turn's budget.
-    pub moved: usize,
+    pub copied_bytes: usize,
     pub activity: super::activity::Activity,
 }
 
-/// One stored version of a key, in a record of `KEYS` or in a trail entry.
+/// One stored version of a key, in a record of `KEYS` or in a history entry.
 #[derive(Clone, Copy)]
 pub struct Version<'a>(&'a [u8]);
 
 /// A reference to the version that a write replaced.
 #[derive(Clone, Copy)]
-pub struct Before {
+pub struct PreviousRef {
     pub lease: u64,
-    /// The write's change, whose trail entry holds that version.
+    /// The write's change number. The history entry with this number holds the replaced version.
     change: u64,
 }
 
-/// A parsed trail entry.
+/// A parsed history entry.
 #[derive(Clone, Copy)]
 pub struct Change<'a> {
     pub revision: u64,
     pub key: &'a [u8],
-    pub deletion: bool,
+    pub is_deletion: bool,
     /// The superseded version, which may be a deletion. Empty if there was none.
-    before: &'a [u8],
+    previous: &'a [u8],
 }
 
 impl<'a> Change<'a> {
-    pub fn of(entry: Entry<'a>) -> Change<'a> {
-        let (front, rest) = entry.body.split_at(FRONT);
-        let length = u16::from_le_bytes([front[8], front[9]]);
-        let (key, before) = rest.split_at(usize::from(length & !DELETION));
-        Change { revision: revision_of(entry.body), key, deletion: length & DELETION != 0, before }
+    pub fn parse(entry: Entry<'a>) -> Change<'a> {
+        let (header, rest) = entry.body.split_at(ENTRY_HEADER_BYTES);
+        let length = u16::from_le_bytes([header[8], header[9]]);
+        let (key, previous) = rest.split_at(usize::from(length & !DELETION_FLAG));
+        Change {
+            revision: entry_revision(entry.body),
+            key,
+            is_deletion: length & DELETION_FLAG != 0,
+            previous,
+        }
     }
 
     /// The previous version, if the key existed.
-    pub fn before(&self) -> Option<Version<'a>> {
-        (!self.before.is_empty()).then_some(Version(self.before)).filter(Version::lives)
+    pub fn previous(&self) -> Option<Version<'a>> {
+        (!self.previous.is_empty()).then_some(Version(self.previous)).filter(Version::is_live)
     }
 }
 
 impl<'a> Version<'a> {
     #[inline]
-    fn word(&self, at: usize) -> u64 {
-        self.0[at..at + 8].try_into().map_or(0, u64::from_le_bytes)
+    fn read_u64(&self, offset: usize) -> u64 {
+        self.0[offset..offset + 8].try_into().map_or(0, u64::from_le_bytes)
     }
 
-    pub fn modified(&self) -> u64 {
-        self.word(0)
+    pub fn mod_revision(&self) -> u64 {
+        self.read_u64(0)
     }
 
-    pub fn create(&self) -> u64 {
-        self.word(8)
+    pub fn create_revision(&self) -> u64 {
+        self.read_u64(8)
     }
 
     pub fn version(&self) -> u64 {
-        self.word(16) & !HAS_SUB
+        self.read_u64(16) & !HAS_SUB_REVISION
     }
 
-    fn has_sub(&self) -> bool {
-        self.word(16) & HAS_SUB != 0
+    fn has_sub_revision(&self) -> bool {
+        self.read_u64(16) & HAS_SUB_REVISION != 0
     }
 
     /// The sub-revision: the position of this change within its revision.
-    pub fn sub(&self) -> u32 {
-        let bytes = self.0[HEAD..].first_chunk().filter(|_| self.has_sub());
+    pub fn sub_revision(&self) -> u32 {
+        let bytes = self.0[VERSION_HEADER_BYTES..].first_chunk().filter(|_| self.has_sub_revision());
         bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
     }
 
     pub fn lease(&self) -> u64 {
-        self.word(24)
+        self.read_u64(24)
     }
 
     pub fn value(&self) -> &'a [u8] {
-        &self.0[if self.has_sub() { HEAD + SUB } else { HEAD }..]
+        &self.0[if self.has_sub_revision() {
+            VERSION_HEADER_BYTES + SUB_REVISION_BYTES
+        } else {
+            VERSION_HEADER_BYTES
+        }..]
     }
 
-    pub fn lives(&self) -> bool {
+    pub fn is_live(&self) -> bool {
         self.version() != 0
     }
 
     pub fn record(&self, key: &'a [u8]) -> Record<'a> {
-        let (modified, create, version) = (self.modified(), self.create(), self.version());
-        Record { key, value: self.value(), modified, create, version, lease: self.lease(), flags: 0 }
+        let (mod_revision, create_revision, version) =
+            (self.mod_revision(), self.create_revision(), self.version());
+        Record {
+            key,
+            value: self.value(),
+            mod_revision,
+            create_revision,
+            version,
+            lease: self.lease(),
+            flags: 0,
+        }
     }
 
-    /// Appends the record that clients get: the stored bytes, its key and its lengths.
+    /// Appends this version in the record format of replies, padded to a multiple of 8 bytes.
     #[inline]
-    pub fn emit(&self, key: &[u8], with_value: bool, flags: u16, out: &mut Vec<u8>) {
+    pub fn write_record(&self, key: &[u8], with_value: bool, flags: u16, out: &mut Vec<u8>) {
         let value = if with_value { self.value() } else { &[] };
-        let mut head = [0; RECORD];
-        head[..HEAD].copy_from_slice(&self.0[..HEAD]);
-        head[23] &= 0x7f; // Without `HAS_SUB`.
-        head[32..34].copy_from_slice(&(key.len() as u16).to_le_bytes());
-        head[34..36].copy_from_slice(&flags.to_le_bytes());
-        head[36..40].copy_from_slice(&(value.len() as u32).to_le_bytes());
-        out.extend_from_slice(&head);
+        let mut header = [0; RECORD_HEADER_BYTES];
+        header[..VERSION_HEADER_BYTES].copy_from_slice(&self.0[..VERSION_HEADER_BYTES]);
+        header[23] &= 0x7f; // Clear `HAS_SUB_REVISION`.
+        header[32..34].copy_from_slice(&(key.len() as u16).to_le_bytes());
+        header[34..36].copy_from_slice(&flags.to_le_bytes());
+        header[36..40].copy_from_slice(&(value.len() as u32).to_le_bytes());
+        out.extend_from_slice(&header);
         out.extend_from_slice(key);
         out.extend_from_slice(value);
-        let body = key.len() + value.len();
-        out.extend_from_slice(&[0; 7][..body.next_multiple_of(8) - body]);
+        let body_len = key.len() + value.len();
+        out.extend_from_slice(&[0; 7][..body_len.next_multiple_of(8) - body_len]);
     }
 }
 
-/// The record of a deletion.
-pub fn emit_deletion(key: &[u8], revision: u64, out: &mut Vec<u8>) {
-    Version(&head(revision, 0, 0, 0)).emit(key, true, 0, out);
+/// Appends the record of a deletion event.
+pub fn write_deletion(key: &[u8], revision: u64, out: &mut Vec<u8>) {
+    Version(&version_header(revision, 0, 0, 0)).write_record(key, true, 0, out);
 }
 
 /// The revision and sub-revision of a change.
 pub type Revision = (u64, u32);
 
-/// Where a scan stopped because its visits were used up.
-pub type Next = Option<Vec<u8>>;
+/// The key at which to resume a scan that has used up its visit budget.
+pub type ResumeKey = Option<Vec<u8>>;
 
 /// The revision at which a scan reads.
-struct Moment {
-    at: u64,
+struct ReadPoint {
+    revision: u64,
     /// The first change after that revision, computed on first use.
-    limit: Option<u64>,
+    change_limit: Option<u64>,
 }
 
-fn head(modified: u64, create: u64, version: u64, lease: u64) -> [u8; HEAD] {
-    let words = [modified, create, version, lease].map(u64::to_le_bytes);
-    let mut head = [0; HEAD];
-    head.copy_from_slice(words.as_flattened());
-    head
+fn version_header(
+    mod_revision: u64,
+    create_revision: u64,
+    version: u64,
+    lease: u64,
+) -> [u8; VERSION_HEADER_BYTES] {
+    let words = [mod_revision, create_revision, version, lease].map(u64::to_le_bytes);
+    let mut header = [0; VERSION_HEADER_BYTES];
+    header.copy_from_slice(words.as_flattened());
+    header
 }
 
-fn revision_of(body: &[u8]) -> u64 {
+fn entry_revision(body: &[u8]) -> u64 {
     body.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// A record of `KEYS`: its change and its version.
+/// Splits a record of `KEYS` into its change number and its version.
 #[inline]
-pub(super) fn opened(record: &[u8]) -> (u64, Version<'_>) {
-    let (change, version) = record.split_at(CHANGE);
+pub(super) fn split_record(record: &[u8]) -> (u64, Version<'_>) {
+    let (change, version) = record.split_at(CHANGE_NUMBER_BYTES);
     (change.try_into().map_or(0, u64::from_le_bytes), Version(version))
 }
 
-/// Appends a change to the trail.
-fn note(trail: &mut Trail, revision: u64, key: &[u8], deletion: bool, before: Option<&[u8]>) -> u64 {
-    let mut front = [0; FRONT];
-    front[..8].copy_from_slice(&revision.to_le_bytes());
-    let length = key.len() as u16 | if deletion { DELETION } else { 0 };
-    front[8..].copy_from_slice(&length.to_le_bytes());
-    let (follows, bytes) = match before.map(opened) {
+/// Appends a change to the history and returns the entry's size in bytes.
+fn append_change(
+    history: &mut History,
+    revision: u64,
+    key: &[u8],
+    is_deletion: bool,
+    previous: Option<&[u8]>,
+) -> u64 {
+    let mut header = [0; ENTRY_HEADER_BYTES];
+    header[..8].copy_from_slice(&revision.to_le_bytes());
+    let length = key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 };
+    header[8..].copy_from_slice(&length.to_le_bytes());
+    let (predecessor, bytes) = match previous.map(split_record) {
         Some((change, version)) => (Some(change), version.0),
         None => (None, &[][..]),
     };
-    let turn = match before.map(opened) {
-        _ if deletion => Turn::Went,
-        Some((_, version)) if version.lives() => Turn::Stays,
-        _ => Turn::Came,
+    let kind = match previous.map(split_record) {
+        _ if is_deletion => ChangeKind::Deleted,
+        Some((_, version)) if version.is_live() => ChangeKind::Updated,
+        _ => ChangeKind::Created,
     };
-    trail.push(follows, turn, &[&front, key, bytes]) as u64
+    history.push(predecessor, kind, &[&header, key, bytes]) as u64
 }
 
 impl Store {
     pub fn new() -> Store {
         Store {
             tables: Default::default(),
-            trail: Trail::default(),
+            history: History::default(),
             deleted: Table::new(),
             revision: 1,
             compacted: 0,
-            freed: 0,
-            live: 0,
+            freed_changes: 0,
+            live_keys: 0,
             live_bytes: 0,
-            past_bytes: 0,
-            record: Vec::new(),
-            moved: 0,
+            change_bytes: 0,
+            record_buf: Vec::new(),
+            copied_bytes: 0,
             activity: Default::default(),
         }
     }
 
     /// A copy-on-write view of the current state.
     pub fn view(&self) -> Store {
-        let (tables, trail) = (self.tables.each_ref().map(Table::view), self.trail.view());
-        Store { tables, trail, deleted: self.deleted.view(), record: Vec::new(), moved: 0, ..*self }
+        let (tables, history) = (self.tables.each_ref().map(Table::view), self.history.view());
+        Store {
+            tables,
+            history,
+            deleted: self.deleted.view(),
+            record_buf: Vec::new(),
+            copied_bytes: 0,
+            ..*self
+        }
     }
 
-    /// Bytes that compaction could free: former records, deletions, and the log of changes.
+    /// The bytes that compaction could free: tombstones and history entries.
     pub fn history_bytes(&self) -> u64 {
-        self.tables[KEYS].bytes() - self.live_bytes + self.past_bytes
+        self.tables[KEYS].bytes() - self.live_bytes + self.change_bytes
     }
 
     /// Bytes of all versions of all keys, and of leases.
     pub fn bytes(&self) -> u64 {
-        let tables = [KEYS, LEASES, ATTACHED].map(|table| self.tables[table].bytes());
-        tables.iter().sum::<u64>() + self.past_bytes
+        let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].bytes());
+        tables.iter().sum::<u64>() + self.change_bytes
     }
 
     /// The version of `key` at a revision, if the key existed then.
-    pub fn at(&self, key: &[u8], revision: u64) -> Option<Version<'_>> {
+    pub fn get_at(&self, key: &[u8], revision: u64) -> Option<Version<'_>> {
         let record = self.tables[KEYS].get(key)?;
-        self.version_at(record, &mut Moment { at: revision, limit: None }, &mut 0)
+        self.version_at(record, &mut ReadPoint { revision, change_limit: None }, &mut 0)
     }
 
-    /// Like `at`, for a record of `KEYS`. Adds the number of skipped versions to `steps`.
+    /// Like `get_at`, for a record of `KEYS`. Adds the number of skipped versions to `steps`.
     #[inline]
     fn version_at<'a>(
         &'a self,
         record: &'a [u8],
-        moment: &mut Moment,
+        point: &mut ReadPoint,
         steps: &mut usize,
     ) -> Option<Version<'a>> {
-        let (change, version) = opened(record);
-        if version.modified() <= moment.at {
-            return Some(version).filter(Version::lives);
+        let (change, version) = split_record(record);
+        if version.mod_revision() <= point.revision {
+            return Some(version).filter(Version::is_live);
         }
-        let limit =
-            *moment.limit.get_or_insert_with(|| self.trail.search(|body| revision_of(body) <= moment.at));
-        let superseder = self.trail.back(change, limit, steps);
-        self.trail.entry(superseder).and_then(|entry| Change::of(entry).before())
+        // The key's first change after the read revision holds the version that was current at that revision.
+        let limit = *point.change_limit.get_or_insert_with(|| {
+            self.history.partition_point(|body| entry_revision(body) <= point.revision)
+        });
+        let superseding_change = self.history.walk_back(change, limit, steps);
+        self.history.entry(superseding_change).and_then(|entry| Change::parse(entry).previous())
     }
 
-    /// Writes a new version of a key and returns the previous one. The caller must update `ATTACHED`.
-    pub fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: u64) -> Option<Before> {
-        self.put_as(revision, key, value, lease, None)
+    /// Writes a new version of a key and returns the previous one. The caller must update `LEASE_KEYS`.
+    pub fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: u64) -> Option<PreviousRef> {
+        self.put_with_metadata(revision, key, value, lease, None)
     }
 
-    /// Like `put`. For imports, `origin` overrides the create revision and the version number.
-    pub fn put_as(
+    /// Like `put`. For imports, `metadata` overrides the create revision and the version number.
+    pub fn put_with_metadata(
         &mut self,
-        (revision, sub): Revision,
+        (revision, sub_revision): Revision,
         key: &[u8],
         value: &[u8],
         lease: u64,
-        origin: Option<(u64, u64)>,
-    ) -> Option<Before> {
-        let change = self.trail.end();
-        let trail = &mut self.trail;
-        let (mut before, mut size, mut noted, mut was_deleted) = (None, 0, 0, false);
-        self.tables[KEYS].put_over(table_key(key), &mut self.record, |old, record| {
-            let former = old.map(|old| opened(old).1).filter(Version::lives);
-            let next = former.map_or((revision, 1), |former| (former.create(), former.version() + 1));
-            let (create, version) = origin.unwrap_or(next);
-            let has_sub = if sub > 0 { HAS_SUB } else { 0 };
-            was_deleted = old.is_some() && former.is_none();
-            before = former.map(|former| Before { lease: former.lease(), change });
-            size = former.map_or(0, |former| key.len() + CHANGE + former.0.len());
+        metadata: Option<(u64, u64)>,
+    ) -> Option<PreviousRef> {
+        let change = self.history.end();
+        let history = &mut self.history;
+        let (mut previous, mut old_size, mut entry_bytes, mut was_deleted) = (None, 0, 0, false);
+        self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
+            let old_version = old.map(|old| split_record(old).1).filter(Version::is_live);
+            let next = old_version.map_or((revision, 1), |old_version| {
+                (old_version.create_revision(), old_version.version() + 1)
+            });
+            let (create_revision, version) = metadata.unwrap_or(next);
+            let sub_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
+            was_deleted = old.is_some() && old_version.is_none();
+            previous = old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
+            old_size =
+                old_version.map_or(0, |old_version| key.len() + CHANGE_NUMBER_BYTES + old_version.0.len());
             record.clear();
             record.extend_from_slice(&change.to_le_bytes());
-            record.extend_from_slice(&head(revision, create, version | has_sub, lease));
-            if sub > 0 {
-                record.extend_from_slice(&sub.to_le_bytes());
+            record.extend_from_slice(&version_header(revision, create_revision, version | sub_flag, lease));
+            if sub_revision > 0 {
+                record.extend_from_slice(&sub_revision.to_le_bytes());
             }
             record.extend_from_slice(value);
-            // Write the trail after the record. The record is read again soon, and its stores would otherwise queue behind the
-            // trail's cache misses.
-            noted = note(trail, revision, key, false, old);
+            // Write the history entry after the record. The record is read again soon, and its stores would otherwise queue
+            // behind the cache misses of the history.
+            entry_bytes = append_change(history, revision, key, false, old);
         });
         if was_deleted {
             self.deleted.remove(key);
         }
-        self.past_bytes += noted;
-        self.moved += noted as usize + self.record.len();
-        self.live += u64::from(before.is_none());
+        self.change_bytes += entry_bytes;
+        self.copied_bytes += entry_bytes as usize + self.record_buf.len();
+        self.live_keys += u64::from(previous.is_none());
         self.activity.puts += 1;
         self.activity.put_bytes += (key.len() + value.len()) as u64;
-        self.live_bytes = self.live_bytes + (key.len() + self.record.len()) as u64 - size as u64;
-        before
+        self.live_bytes = self.live_bytes + (key.len() + self.record_buf.len()) as u64 - old_size as u64;
+        previous
     }
 
     /// Marks a key as deleted and returns the previous version. Does nothing if the key does not exist.
-    pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<Before> {
+    pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<PreviousRef> {
         let record = self.tables[KEYS].get(key)?;
-        let version = Some(opened(record).1).filter(Version::lives)?;
-        let before = Before { lease: version.lease(), change: self.trail.end() };
-        self.live -= 1;
+        let version = Some(split_record(record).1).filter(Version::is_live)?;
+        let previous = PreviousRef { lease: version.lease(), change: self.history.end() };
+        self.live_keys -= 1;
         self.activity.deletions += 1;
         self.live_bytes -= (key.len() + record.len()) as u64;
-        let noted = note(&mut self.trail, revision, key, true, Some(record));
-        self.past_bytes += noted;
-        self.moved += noted as usize;
-        self.record.clear();
-        self.record.extend_from_slice(&before.change.to_le_bytes());
-        self.record.extend_from_slice(&head(revision, 0, 0, 0));
-        self.tables[KEYS].put(table_key(key), &self.record);
+        let entry_bytes = append_change(&mut self.history, revision, key, true, Some(record));
+        self.change_bytes += entry_bytes;
+        self.copied_bytes += entry_bytes as usize;
+        self.record_buf.clear();
+        self.record_buf.extend_from_slice(&previous.change.to_le_bytes());
+        self.record_buf.extend_from_slice(&version_header(revision, 0, 0, 0));
+        self.tables[KEYS].put(table_key(key), &self.record_buf);
         self.deleted.put(table_key(key), &[]);
-        Some(before)
+        Some(previous)
     }
 
     /// The version in a record of `KEYS`.
-    pub fn version_of<'a>(&self, record: &'a [u8]) -> Version<'a> {
-        opened(record).1
+    pub fn parse_version<'a>(&self, record: &'a [u8]) -> Version<'a> {
+        split_record(record).1
     }
 
     /// The version that `put` wrote last.
-    pub fn written(&self) -> Version<'_> {
-        Version(&self.record[CHANGE..])
+    pub fn last_written(&self) -> Version<'_> {
+        Version(&self.record_buf[CHANGE_NUMBER_BYTES..])
     }
 
     /// The version that a write replaced, unless it has been freed.
-    pub fn former(&self, before: Before) -> Option<Version<'_>> {
-        self.trail.entry(before.change).and_then(|entry| Change::of(entry).before())
+    pub fn previous_version(&self, previous: PreviousRef) -> Option<Version<'_>> {
+        self.history.entry(previous.change).and_then(|entry| Change::parse(entry).previous())
     }
 
-    /// Calls `each` with the change numbers and versions of a key, including deletions, newest first, until it returns false.
-    /// With `behind`, starts at the version that this change superseded.
-    pub fn versions(&self, key: &[u8], behind: Option<u64>, mut each: impl FnMut(u64, Version<'_>) -> bool) {
-        let older = |change: u64| {
-            let entry = self.trail.entry(change)?;
-            let change = Change::of(entry);
-            Some((entry.follows.filter(|_| change.key == key)?, Version(change.before)))
+    /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest first, until it returns false.
+    /// With `before_change`, starts at the version that this change superseded.
+    pub fn for_each_version(
+        &self,
+        key: &[u8],
+        before_change: Option<u64>,
+        mut visitor: impl FnMut(u64, Version<'_>) -> bool,
+    ) {
+        let predecessor = |change: u64| {
+            let entry = self.history.entry(change)?;
+            let change = Change::parse(entry);
+            Some((entry.previous.filter(|_| change.key == key)?, Version(change.previous)))
         };
-        let mut next = match behind {
-            Some(change) => older(change),
-            None => self.tables[KEYS].get(key).map(opened),
+        let mut next = match before_change {
+            Some(change) => predecessor(change),
+            None => self.tables[KEYS].get(key).map(split_record),
         };
         while let Some((change, version)) = next
-            && each(change, version)
+            && visitor(change, version)
         {
-            next = older(change);
+            next = predecessor(change);
         }
     }
 
-    /// The first change of a revision, or of the next one that has any.
-    pub fn first_of(&self, revision: u64) -> u64 {
-        self.trail.search(|body| revision_of(body) < revision)
+    /// The number of the first change at or after `revision`.
+    pub fn first_change_at(&self, revision: u64) -> u64 {
+        self.history.partition_point(|body| entry_revision(body) < revision)
     }
 
     /// The changes from number `from` on, in order.
     pub fn changes(&self, from: u64) -> impl Iterator<Item = (u64, Change<'_>)> {
-        self.trail.from(from).map(|entry| (entry.number, Change::of(entry)))
+        self.history.iter_from(from).map(|entry| (entry.number, Change::parse(entry)))
     }
 
     /// The version that a change wrote, which may be a deletion.
-    pub fn made(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
-        match self.trail.next(number) {
-            Some(next) => self.trail.entry(next).map(|entry| Version(Change::of(entry).before)),
-            None => self.tables[KEYS].get(change.key).map(|record| opened(record).1),
+    pub fn version_written_by(&self, number: u64, change: &Change<'_>) -> Option<Version<'_>> {
+        match self.history.successor(number) {
+            Some(next) => self.history.entry(next).map(|entry| Version(Change::parse(entry).previous)),
+            None => self.tables[KEYS].get(change.key).map(|record| split_record(record).1),
         }
     }
 
-    /// Scans a range at a revision in key order, until `each` returns false. Each visited version decrements `visits`. If they
-    /// run out, or the scan `pauses` earlier, returns the key at which to continue.
+    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited version decrements `visits`. If they
+    /// run out, or the scan `should_yield` earlier, returns the key at which to continue.
     pub fn scan(
         &self,
         range: (&[u8], &[u8]),
-        at: u64,
+        revision: u64,
         visits: &mut usize,
-        mut each: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> Next {
+        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
         let (from, end) = range;
         if end.is_empty() {
             *visits = visits.saturating_sub(1);
-            if let Some(found) = self.at(from, at) {
-                each(from, found);
+            if let Some(version) = self.get_at(from, revision) {
+                visitor(from, version);
             }
             return None;
         }
-        let (mut key, granted) = (Vec::new(), *visits);
-        let mut moment = Moment { at, limit: None };
+        let (mut key, initial_budget) = (Vec::new(), *visits);
+        let mut point = ReadPoint { revision, change_limit: None };
         for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(from)) {
-            if end != [0] && stored_key.order(end).is_ge() {
+            if end != [0] && stored_key.compare(end).is_ge() {
                 return None;
             }
             stored_key.copy_to(&mut key);
-            if self.pauses(*visits, granted) {
+            if self.should_yield(*visits, initial_budget) {
                 if planted::is(Bug::SkipKeyBetweenTurns) {
                     key.push(0);
                 }
                 return Some(key);
             }
             let mut steps = 1;
-            let version = self.version_at(record, &mut moment, &mut steps);
+            let version = self.version_at(record, &mut point, &mut steps);
             *visits = visits.saturating_sub(steps);
-            if version.is_some_and(|version| !each(&key, version)) {
+            if version.is_some_and(|version| !visitor(&key, version)) {
                 return None;
             }
         }
         None
     }
 
-    /// `scan`, or `scan_back`.
-    pub fn scan_either(
+    /// Calls `scan_reverse` if `reverse` is set, and `scan` otherwise.
+    pub fn scan_directed(
         &self,
         range: (&[u8], &[u8]),
-        back: bool,
-        at: u64,
+        reverse: bool,
+        revision: u64,
         visits: &mut usize,
-        each: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> Next {
-        match back {
-            true => self.scan_back(range, at, visits, each),
-            false => self.scan(range, at, visits, each),
+        visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
+        match reverse {
+            true => self.scan_reverse(range, revision, visits, visitor),
+            false => self.scan(range, revision, visits, visitor),
         }
     }
 
     /// Like `scan`, in descending order. The returned key is the end of the remaining range.
-    fn scan_back(
+    fn scan_reverse(
         &self,
         range: (&[u8], &[u8]),
-        at: u64,
+        revision: u64,
         visits: &mut usize,
-        mut each: impl FnMut(&[u8], Version<'_>) -> bool,
-    ) -> Next {
+        mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
+    ) -> ResumeKey {
         let (from, end) = range;
         if end.is_empty() {
-            return self.scan(range, at, visits, each);
+            return self.scan(range, revision, visits, visitor);
         }
-        let (mut key, granted) = (Vec::new(), *visits);
-        let mut moment = Moment { at, limit: None };
-        let top = if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) };
-        for (stored_key, record) in self.tables[KEYS].descend(top) {
-            if stored_key.order(from).is_lt() {
+        let (mut key, initial_budget) = (Vec::new(), *visits);
+        let mut point = ReadPoint { revision, change_limit: None };
+        let upper_bound = if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) };
+        for (stored_key, record) in self.tables[KEYS].descend(upper_bound) {
+            if stored_key.compare(from).is_lt() {
                 return None;
             }
             stored_key.copy_to(&mut key);
-            if self.pauses(*visits, granted) {
+            if self.should_yield(*visits, initial_budget) {
                 key.push(0); // The end is exclusive, and this key is still unvisited.
                 return Some(key);
             }
             let mut steps = 1;
-            let version = self.version_at(record, &mut moment, &mut steps);
+            let version = self.version_at(record, &mut point, &mut steps);
             *visits = visits.saturating_sub(steps);
-            if version.is_some_and(|version| !each(&key, version)) {
+            if version.is_some_and(|version| !visitor(&key, version)) {
                 return None;
             }
         }
         None
     }
 
-    /// Counts the keys of a range at a revision. Also returns a continuation key like `scan_either`.
-    pub fn count(&self, range: (&[u8], &[u8]), back: bool, at: u64, visits: &mut usize) -> (u64, Next) {
-        if let Some(count) = self.count_by_rank(range, at, visits) {
+    /// Counts the keys of a range at a revision. Also returns a continuation key like `scan_directed`.
+    pub fn count(
+        &self,
+        range: (&[u8], &[u8]),
+        reverse: bool,
+        revision: u64,
+        visits: &mut usize,
+    ) -> (u64, ResumeKey) {
+        if let Some(count) = self.count_by_rank(range, revision, visits) {
             return (count, None);
         }
         let mut count = 0;
-        let next = self.scan_either(range, back, at, visits, |_, _| {
+        let next = self.scan_directed(range, reverse, revision, visits, |_, _| {
             count += 1;
             true
         });
         (count, next)
     }
 
-    /// Counts the current keys, minus those created since `at`, plus those deleted since.
-    fn count_by_rank(&self, (from, end): (&[u8], &[u8]), at: u64, visits: &mut usize) -> Option<u64> {
+    /// Counts without a scan: the current keys, minus those created after `revision`, plus those deleted after it. Returns `None`
+    /// if the caller must scan instead.
+    fn count_by_rank(&self, (from, end): (&[u8], &[u8]), revision: u64, visits: &mut usize) -> Option<u64> {
         if end.is_empty() {
             return None;
         }
-        let within_it = |table: &Table| {
-            let upto = if end == [0] { table.len() } else { table.rank(end) };
-            upto.saturating_sub(table.rank(from))
+        let count_in_range = |table: &Table| {
+            let end_rank = if end == [0] { table.len() } else { table.rank(end) };
+            end_rank.saturating_sub(table.rank(from))
         };
-        let now = within_it(&self.tables[KEYS]) - within_it(&self.deleted);
-        let (mut came, mut went, mut steps) = (0, 0, 0);
-        for entry in self.trail.turns(self.first_of(at.saturating_add(1))) {
-            let change = Change::of(entry);
+        let current = count_in_range(&self.tables[KEYS]) - count_in_range(&self.deleted);
+        let (mut created, mut deleted, mut steps) = (0, 0, 0);
+        for entry in self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1))) {
+            let change = Change::parse(entry);
             steps += 1;
-            if steps > TURNS_MAX {
+            if steps > COUNT_CHANGES_MAX {
                 return None;
             }
-            if !within(change.key, from, end) {
+            if !in_range(change.key, from, end) {
                 continue;
             }
-            went += u64::from(change.deletion);
-            came += u64::from(!change.deletion && change.before().is_none());
+            deleted += u64::from(change.is_deletion);
+            created += u64::from(!change.is_deletion && change.previous().is_none());
         }
-        *visits = visits.saturating_sub(1 + steps / TURNS_PER_VISIT);
-        Some(now + went - came)
+        *visits = visits.saturating_sub(1 + steps / COUNT_CHANGES_PER_VISIT);
+        Some(current + deleted - created)
     }
 
-    /// Rebuilds `deleted` after the tables and the trail were loaded.
-    pub fn find_deleted(&mut self) {
-        if let Some(noted) = self.tables[KEYS].take_notes() {
-            self.deleted = noted;
+    /// Rebuilds `deleted` after the tables and the history have been loaded.
+    pub fn rebuild_deleted(&mut self) {
+        if let Some(summaries) = self.tables[KEYS].take_summaries() {
+            self.deleted = summaries;
             return;
         }
-        let expected = self.tables[KEYS].len() - self.live;
+        let expected = self.tables[KEYS].len() - self.live_keys;
         let mut deleted = Table::new();
-        for (number, change) in self.changes(self.freed) {
+        for (number, change) in self.changes(self.freed_changes) {
             if deleted.len() == expected {
                 break;
             }
-            let newest = |record: &[u8]| opened(record).0 == number;
-            if change.deletion && self.tables[KEYS].get(change.key).is_some_and(newest) {
+            let is_latest = |record: &[u8]| split_record(record).0 == number;
+            if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
                 deleted.put(table_key(change.key), &[]);
             }
         }
         self.deleted = deleted;
     }
 
-    /// Whether `deleted` has as many keys as the counters say.
-    pub fn counts_agree(&self) -> bool {
-        self.deleted.len() + self.live == self.tables[KEYS].len()
+    /// Whether the deleted and the live keys add up to the number of records in `KEYS`.
+    pub fn has_consistent_counts(&self) -> bool {
+        self.deleted.len() + self.live_keys == self.tables[KEYS].len()
     }
 
-    /// Frees the next changes below the revision `below`, and returns true if none remain. Stops after `deletions` deletions.
-    /// `weight` other changes count as one deletion, because they need no key lookup. Progress must depend only on the changes: a
-    /// replica that has loaded the trail from a snapshot reads blocks that other replicas skip.
-    pub fn free(&mut self, deletions: usize, weight: u64, below: u64) -> bool {
-        let upto = if planted::is(Bug::FreeReadable) { self.revision } else { below };
-        let (mut left, mut through) = (deletions as u64 * weight, false);
-        while left > 0 && !through {
-            if let Some((count, bytes)) =
-                self.trail.pass_over(self.freed, left, |body| revision_of(body) < upto)
+    /// Frees the oldest changes below `below_revision`, and returns true if none remain. Stops after `deletions` deletions.
+    /// `weight` other changes count as one deletion, because they need no key lookup. Progress must not depend on which blocks
+    /// can be skipped, because a replica that has loaded the history from a snapshot reads blocks that other replicas skip.
+    pub fn free_history(&mut self, deletions: usize, weight: u64, below_revision: u64) -> bool {
+        let revision_limit = if planted::is(Bug::FreeReadable) { self.revision } else { below_revision };
+        let (mut remaining, mut is_done) = (deletions as u64 * weight, false);
+        while remaining > 0 && !is_done {
+            if let Some((count, bytes)) = self
+                .history
+                .skip_entries(self.freed_changes, remaining, |body| entry_revision(body) < revision_limit)
             {
-                left -= count;
-                self.freed += count;
-                self.past_bytes -= bytes;
+                remaining -= count;
+                self.freed_changes += count;
+                self.change_bytes -= bytes;
                 continue;
             }
-            let Some(entry) = self.trail.entry(self.freed) else { break };
-            let change = Change::of(entry);
-            through = change.revision >= upto;
-            if !through {
-                let newest = |record: &[u8]| opened(record).0 == entry.number;
-                if change.deletion && self.tables[KEYS].get(change.key).is_some_and(newest) {
+            let Some(entry) = self.history.entry(self.freed_changes) else { break };
+            let change = Change::parse(entry);
+            is_done = change.revision >= revision_limit;
+            if !is_done {
+                let is_latest = |record: &[u8]| split_record(record).0 == entry.number;
+                if change.is_deletion && self.tables[KEYS].get(change.key).is_some_and(is_latest) {
                     self.tables[KEYS].remove(change.key);
                     self.deleted.remove(change.key);
                 }
-                left = left.saturating_sub(if change.deletion { weight } else { 1 });
-                self.freed += 1;
-                self.past_bytes -= entry.bytes as u64;
+                remaining = remaining.saturating_sub(if change.is_deletion { weight } else { 1 });
+                self.freed_changes += 1;
+                self.change_bytes -= entry.bytes as u64;
             }
         }
-        self.trail.let_go(self.freed);
-        through || self.freed == self.trail.end()
+        self.history.truncate_front(self.freed_changes);
+        is_done || self.freed_changes == self.history.end()
     }
 }

@@ -10,119 +10,131 @@ use quorate_base::work;
 use quorate_state::Command;
 
 use super::Kv;
-use super::limits::{REPLY_BYTES, SCANNED_MAX};
+use super::execution::{Execution, PlanItem, ScanState};
+use super::limits::{REPLY_BYTES_MAX, SCANNED_MAX};
 use super::ops::{
-    ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, BEFORE, EVENTS_UNTOLD, GROUP_BYTES, PutRef,
+    ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef,
     Write, flag, reply_flag,
 };
-use super::read::Gather;
-use super::run::{Item, Run, Sweep};
-use super::store::{ATTACHED, Before, NOW, emit_deletion};
-use super::{Detail, SLICE_DELETES, SMALL_VISITS, VISITS};
+use super::read::RangeBuilder;
+use super::store::{LATEST, LEASE_KEYS, PreviousRef, write_deletion};
+use super::{COMMAND_BASE_VISITS, DELETES_PER_TURN, VISITS_PER_TURN, WatchDetail};
 use crate::reply::{self, Status};
-use crate::{BYTES_PER_VISIT, Effects, Flow, Stamp};
+use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
 impl Kv {
-    pub(super) fn write(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
+    pub(super) fn apply_write(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         let Some(write) = Write::open(command.payload) else {
-            reply::bare(&mut effects.reply, Status::Malformed, self.store.revision);
-            return Flow::Done;
+            reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
+            return Progress::Done;
         };
-        let begun = self.run.take();
-        let mut run = begun.unwrap_or_else(|| self.begin_run());
-        let mut visits = VISITS;
-        while let Some(op) = write.ops.get(run.op) {
-            let started = !run.plan.is_empty();
+        let suspended = self.execution.take();
+        let mut exec = suspended.unwrap_or_else(|| self.begin_execution());
+        let mut visits = VISITS_PER_TURN;
+        while let Some(op) = write.ops.get(exec.op_index) {
+            let started = !exec.plan.is_empty();
             if !started && (visits == 0 || self.store.should_pause()) {
-                self.run = Some(run);
-                return Flow::Again;
+                self.execution = Some(exec);
+                return Progress::Pending;
             }
             let result = match started {
-                true => Ok(Flow::Done),
-                false => match self.may(command.envelope.principal, op, &mut run.leases, &mut visits) {
-                    Ok(Flow::Done) => self.start(at, op, &mut run, &mut visits, effects),
-                    other => other,
-                },
+                true => Ok(Progress::Done),
+                false => {
+                    match self.authorize(command.envelope.principal, op, &mut exec.leases, &mut visits) {
+                        Ok(Progress::Done) => self.start_op(ctx, op, &mut exec, &mut visits, effects),
+                        other => other,
+                    }
+                }
             };
             match result {
-                Err(status) if write.ops.len() == 1 => self.refuse_whole(command, status, effects),
-                Err(status) => reply::bare(&mut effects.reply, status, self.store.revision),
-                Ok(flow) => {
-                    if flow == Flow::Again || self.carry_on(op, &mut run, &mut visits, effects) == Flow::Again
+                Err(status) if write.ops.len() == 1 => self.reject_command(command, status, effects),
+                Err(status) => reply::write_status(&mut effects.reply, status, self.store.revision),
+                Ok(progress) => {
+                    if progress == Progress::Pending
+                        || self.execute_plan(op, &mut exec, &mut visits, effects) == Progress::Pending
                     {
-                        self.run = Some(run);
-                        return Flow::Again;
+                        self.execution = Some(exec);
+                        return Progress::Pending;
                     }
-                    self.commit(&mut run, effects);
+                    self.commit(&mut exec, effects);
                 }
             }
-            let (next, since) = (run.op + 1, run.since);
-            run = run.anew(next, since);
-            visits = visits.saturating_sub(4 + self.moved());
+            let (next, start_revision) = (exec.op_index + 1, exec.start_revision);
+            exec = exec.reset(next, start_revision);
+            visits = visits.saturating_sub(4 + self.take_copy_cost());
         }
-        effects.work = (VISITS - visits).saturating_sub(SMALL_VISITS) * work::RECORD;
-        self.ended = run;
+        effects.work = (VISITS_PER_TURN - visits).saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST;
+        self.spare_execution = exec;
         // Each write also frees some compacted history.
-        self.free(2 * write.ops.len(), 1);
-        Flow::Done
+        self.free_history(2 * write.ops.len(), 1);
+        Progress::Done
     }
 
-    /// Starts a run with the buffers of `ended`. The caller returns them there.
-    pub(super) fn begin_run(&mut self) -> Run {
-        std::mem::take(&mut self.ended).anew(0, self.store.revision)
+    /// Starts an execution with the spare buffers. The caller must put them back when the execution ends.
+    pub(super) fn begin_execution(&mut self) -> Execution {
+        std::mem::take(&mut self.spare_execution).reset(0, self.store.revision)
     }
 
     /// Deletes an expired lease and its keys.
-    pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects) -> Flow {
-        let mut run = match self.run.take() {
-            Some(run) => run,
+    pub(super) fn expire(&mut self, lease: u64, effects: &mut Effects) -> Progress {
+        let mut exec = match self.execution.take() {
+            Some(exec) => exec,
             None if self.lease_ttl(lease).is_some() => {
                 self.store.activity.leases_expired += 1;
-                Run { plan: vec![Item::Revoke { lease }], since: self.store.revision, ..Run::default() }
+                Execution {
+                    plan: vec![PlanItem::Revoke { lease }],
+                    start_revision: self.store.revision,
+                    ..Execution::default()
+                }
             }
             None => {
-                reply::bare(&mut effects.reply, Status::LeaseNotFound, self.store.revision);
-                return Flow::Done;
+                reply::write_status(&mut effects.reply, Status::LeaseNotFound, self.store.revision);
+                return Progress::Done;
             }
         };
         if planted::is(Bug::KeepLeaseKeys) {
-            run.plan.clear();
-            self.end_lease(lease);
+            exec.plan.clear();
+            self.remove_lease(lease);
         }
-        let mut visits = VISITS;
-        while run.at < run.plan.len() {
-            if self.revoke(lease, &mut run, &mut visits, effects) == Flow::Again {
-                self.run = Some(run);
-                return Flow::Again;
+        let mut visits = VISITS_PER_TURN;
+        while exec.plan_index < exec.plan.len() {
+            if self.revoke(lease, &mut exec, &mut visits, effects) == Progress::Pending {
+                self.execution = Some(exec);
+                return Progress::Pending;
             }
-            run.at += 1;
+            exec.plan_index += 1;
         }
-        self.commit(&mut run, effects);
-        Flow::Done
+        self.commit(&mut exec, effects);
+        Progress::Done
     }
 
-    /// Checks an operation against the state and either does it or makes its plan.
-    fn start(
+    /// Validates an operation, and then either executes it or builds its plan.
+    fn start_op(
         &mut self,
-        at: &Stamp,
+        ctx: &ApplyContext,
         op: &ArchivedOp,
-        run: &mut Run,
+        exec: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
-    ) -> Result<Flow, Status> {
+    ) -> Result<Progress, Status> {
         op.check(self.level)?;
         if !matches!(op, ArchivedOp::Txn(_)) {
-            self.admits(op)?;
+            self.admit(op)?;
         }
         match op {
             ArchivedOp::Put(put) => {
-                self.may_put(&put.lying())?;
-                self.put(&put.lying(), run, effects);
+                self.check_put(&put.as_put_ref())?;
+                self.put(&put.as_put_ref(), exec, effects);
             }
-            ArchivedOp::Delete(_) => run.plan.push(Item::Delete),
-            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, &mut run.plan, visits),
+            ArchivedOp::Delete(_) => exec.plan.push(PlanItem::Delete),
+            ArchivedOp::Txn(txn) => return self.plan_txn(op, txn, &mut exec.plan, visits),
             ArchivedOp::Grant(grant) => {
-                let granted = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), at.ticks)?;
+                let granted = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
                 let start = reply::begin(&mut effects.reply);
                 effects.reply.extend_from_slice(&granted.0.to_le_bytes());
                 effects.reply.extend_from_slice(&granted.1.to_le_bytes());
@@ -131,362 +143,398 @@ impl Kv {
             ArchivedOp::Revoke { lease } => {
                 let lease = lease.to_native();
                 self.lease_ttl(lease).ok_or(Status::LeaseNotFound)?;
-                run.plan.push(Item::Revoke { lease });
+                exec.plan.push(PlanItem::Revoke { lease });
             }
             ArchivedOp::Compact { revision } => {
                 self.compact(revision.to_native())?;
-                reply::bare(&mut effects.reply, Status::Ok, self.store.revision);
+                reply::write_status(&mut effects.reply, Status::Ok, self.store.revision);
             }
         }
-        Ok(Flow::Done)
+        Ok(Progress::Done)
     }
 
-    pub(super) fn may_put(&self, put: &PutRef<'_>) -> Result<(), Status> {
+    pub(super) fn check_put(&self, put: &PutRef<'_>) -> Result<(), Status> {
         if put.lease != 0 && self.lease_ttl(put.lease).is_none() {
             return Err(Status::LeaseNotFound);
         }
-        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.kept_bytes(put.key).is_none() {
+        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.current_value_len(put.key).is_none()
+        {
             return Err(Status::KeyNotFound);
         }
         Ok(())
     }
 
     /// Executes the plan until it is done or `visits` runs out.
-    fn carry_on(
+    fn execute_plan(
         &mut self,
         op: &ArchivedOp,
-        run: &mut Run,
+        exec: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
-    ) -> Flow {
-        while let Some(item) = run.plan.get(run.at) {
+    ) -> Progress {
+        while let Some(item) = exec.plan.get(exec.plan_index) {
             if *visits == 0 || self.store.should_pause() {
-                return Flow::Again;
+                return Progress::Pending;
             }
-            let flow = match (item, op) {
-                (Item::Enter { succeeded }, _) => {
-                    run.open.push((reply::begin(&mut effects.reply), *succeeded));
-                    Flow::Done
+            let progress = match (item, op) {
+                (PlanItem::BeginTxn { succeeded }, _) => {
+                    exec.open_replies.push((reply::begin(&mut effects.reply), *succeeded));
+                    Progress::Done
                 }
-                (Item::Leave, _) => {
-                    if let Some((start, succeeded)) = run.open.pop() {
+                (PlanItem::EndTxn, _) => {
+                    if let Some((start, succeeded)) = exec.open_replies.pop() {
                         let flags = u16::from(succeeded) * reply_flag::SUCCEEDED;
-                        reply::finish(&mut effects.reply, start, Status::Ok, flags, self.now(run));
+                        reply::finish(
+                            &mut effects.reply,
+                            start,
+                            Status::Ok,
+                            flags,
+                            self.pending_revision(exec),
+                        );
                     }
-                    Flow::Done
+                    Progress::Done
                 }
-                (Item::Delete, ArchivedOp::Delete(delete)) => self.delete(delete, run, visits, effects),
-                (Item::Revoke { lease }, _) => self.revoke(*lease, run, visits, effects),
-                (Item::Step { node, then, at }, ArchivedOp::Txn(txn)) => {
+                (PlanItem::Delete, ArchivedOp::Delete(delete)) => self.delete(delete, exec, visits, effects),
+                (PlanItem::Revoke { lease }, _) => self.revoke(*lease, exec, visits, effects),
+                (PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
                     let node = &txn.nodes[*node];
-                    match &(if *then { &node.then } else { &node.otherwise })[*at] {
+                    match &(if *is_then { &node.then } else { &node.otherwise })[*index] {
                         ArchivedStep::Put(put) => {
-                            self.put(&put.lying(), run, effects);
-                            *visits = visits.saturating_sub(4 + self.moved());
-                            Flow::Done
+                            self.put(&put.as_put_ref(), exec, effects);
+                            *visits = visits.saturating_sub(4 + self.take_copy_cost());
+                            Progress::Done
                         }
-                        ArchivedStep::Delete(delete) => self.delete(delete, run, visits, effects),
-                        ArchivedStep::Range(range) => self.range_step(range, run, visits, effects),
-                        ArchivedStep::Node(_) => Flow::Done, // Its own items follow.
+                        ArchivedStep::Delete(delete) => self.delete(delete, exec, visits, effects),
+                        ArchivedStep::Range(range) => self.range_step(range, exec, visits, effects),
+                        ArchivedStep::Node(_) => Progress::Done, // A nested node has its own plan items.
                     }
                 }
                 _ => unreachable!("a plan is made for its operation"),
             };
-            if flow == Flow::Again {
-                return Flow::Again;
+            if progress == Progress::Pending {
+                return Progress::Pending;
             }
-            run.at += 1;
+            exec.plan_index += 1;
         }
-        Flow::Done
+        Progress::Done
     }
 
     /// Converts the bytes copied since the last call into visits.
-    pub(super) fn moved(&mut self) -> usize {
-        std::mem::take(&mut self.store.moved) / BYTES_PER_VISIT
+    pub(super) fn take_copy_cost(&mut self) -> usize {
+        std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
     }
 
     /// The revision as the current command sees it.
-    fn now(&self, run: &Run) -> u64 {
-        self.store.revision + u64::from(run.sub > 0)
+    fn pending_revision(&self, exec: &Execution) -> u64 {
+        self.store.revision + u64::from(exec.sub_revision > 0)
     }
 
     /// Publishes a finished operation by advancing the store's revision.
-    pub(super) fn commit(&mut self, run: &mut Run, effects: &mut Effects) {
-        if run.sub == 0 {
+    pub(super) fn commit(&mut self, exec: &mut Execution, effects: &mut Effects) {
+        if exec.sub_revision == 0 {
             return;
         }
         self.store.revision += 1;
-        // A new watch needs more detail than was recorded, so send watchers to the history.
-        if run.detail.take().is_some_and(|detail| detail != self.watched.get()) {
-            (_, run.untold) = (begin_group(run, effects), true);
+        // A watch that started during this operation needs more detail than was recorded, so make watchers read the history
+        // instead.
+        if exec.detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
+            (_, exec.events_omitted) = (begin_group(exec, effects), true);
         }
-        if let Some(start) = run.group.take() {
-            let mut events = run.sub;
-            if run.untold {
+        if let Some(start) = exec.group_offset.take() {
+            let mut events = exec.sub_revision;
+            if exec.events_omitted {
                 effects.changes.truncate(start + 16);
-                events = EVENTS_UNTOLD;
+                events = EVENTS_OMITTED;
             }
             close_group(self.store.revision, start, events, &mut effects.changes);
         }
     }
 
-    pub(super) fn put(&mut self, put: &PutRef<'_>, run: &mut Run, effects: &mut Effects) {
+    pub(super) fn put(&mut self, put: &PutRef<'_>, exec: &mut Execution, effects: &mut Effects) {
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
         // Feature level 1 does not store sub-revisions.
-        let place = (revision, if self.level > 1 { run.sub } else { 0 });
-        let before = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
-            self.store.put(place, key, value, lease)
+        let position = (revision, if self.level > 1 { exec.sub_revision } else { 0 });
+        let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
+            self.store.put(position, key, value, lease)
         } else {
-            let kept = self.store.at(key, NOW).map(|old| (old.value().to_vec(), old.lease()));
-            let (old_value, old_lease) = kept.unwrap_or_default();
+            let current = self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
+            let (old_value, old_lease) = current.unwrap_or_default();
             if flags & flag::KEEP_LEASE != 0 {
                 lease = old_lease;
             }
             let value = if flags & flag::KEEP_VALUE != 0 { &old_value } else { value };
-            self.store.put(place, key, value, lease)
+            self.store.put(position, key, value, lease)
         };
-        self.attach(key, before.map_or(0, |before| before.lease), lease);
-        run.sub += 1;
-        if effects.is_wanted() {
+        self.attach(key, previous.map_or(0, |previous| previous.lease), lease);
+        exec.sub_revision += 1;
+        if effects.needs_reply() {
             let start = reply::begin(&mut effects.reply);
-            let is_cut = flags & flag::BEFORE != 0 && start >= REPLY_BYTES;
-            if flags & flag::BEFORE != 0 && !is_cut {
-                self.emit_before(key, before, 0, &mut effects.reply);
+            let is_truncated = flags & flag::PREV_KV != 0 && start >= REPLY_BYTES_MAX;
+            if flags & flag::PREV_KV != 0 && !is_truncated {
+                self.write_previous(key, previous, 0, &mut effects.reply);
             }
             reply::finish(
                 &mut effects.reply,
                 start,
                 Status::Ok,
-                u16::from(is_cut) * reply_flag::PARTIAL,
+                u16::from(is_truncated) * reply_flag::PARTIAL,
                 revision,
             );
         }
-        if self.tells(run, effects) {
-            self.store.written().emit(key, true, 0, &mut effects.changes);
-            if self.watched.get() == Detail::Before {
-                self.emit_before(key, before, BEFORE, &mut effects.changes);
+        if self.should_emit_event(exec, effects) {
+            self.store.last_written().write_record(key, true, 0, &mut effects.changes);
+            if self.watch_detail.get() == WatchDetail::WithPrevious {
+                self.write_previous(key, previous, PREV_KV, &mut effects.changes);
             }
         }
     }
 
     /// Appends the previous version of a key, if any. Watchers get the version before this revision, even if the key changed
     /// twice in it.
-    fn emit_before(&self, key: &[u8], before: Option<Before>, flags: u16, out: &mut Vec<u8>) {
-        let now = self.store.revision;
-        let former = before.and_then(|before| self.store.former(before));
-        let old = match former {
-            Some(old) if flags == BEFORE && old.modified() > now => self.store.at(key, now),
-            former => former,
+    fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
+        let revision = self.store.revision;
+        let replaced = previous.and_then(|previous| self.store.previous_version(previous));
+        let old = match replaced {
+            Some(old) if flags == PREV_KV && old.mod_revision() > revision => {
+                self.store.get_at(key, revision)
+            }
+            replaced => replaced,
         };
         if let Some(old) = old {
-            old.emit(key, true, flags, out);
+            old.write_record(key, true, flags, out);
         }
     }
 
-    /// Whether an event should be appended to the changes; begins their group.
-    fn tells(&self, run: &mut Run, effects: &mut Effects) -> bool {
-        let detail = self.watched.get();
-        let is_same = *run.detail.get_or_insert(detail) == detail;
-        if detail == Detail::Nothing || run.untold || !is_same {
+    /// Whether the caller should append an event to `effects.changes`. Starts the event group if necessary.
+    fn should_emit_event(&self, exec: &mut Execution, effects: &mut Effects) -> bool {
+        let detail = self.watch_detail.get();
+        let is_same = *exec.detail.get_or_insert(detail) == detail;
+        if detail == WatchDetail::Off || exec.events_omitted || !is_same {
             return false;
         }
-        let start = begin_group(run, effects);
-        run.untold = effects.changes.len() - start > GROUP_BYTES;
-        !run.untold
+        let start = begin_group(exec, effects);
+        exec.events_omitted = effects.changes.len() - start > GROUP_BYTES;
+        !exec.events_omitted
     }
 
-    /// Deletes one key that exists.
-    pub(super) fn delete_one(&mut self, key: &[u8], keep: bool, run: &mut Run, effects: &mut Effects) {
+    /// Deletes a key if it exists.
+    pub(super) fn delete_key(
+        &mut self,
+        key: &[u8],
+        with_previous: bool,
+        exec: &mut Execution,
+        effects: &mut Effects,
+    ) {
         let revision = self.store.revision + 1;
-        let Some(before) = self.store.delete(revision, key) else { return };
-        self.attach(key, before.lease, 0);
-        run.sub += 1;
-        if let Some(sweep) = &mut run.sweep {
-            sweep.deleted += 1;
-            if keep && effects.is_wanted() {
-                sweep.partial |= effects.reply.len() >= REPLY_BYTES;
-                if !sweep.partial {
-                    self.emit_before(key, Some(before), 0, &mut effects.reply);
+        let Some(previous) = self.store.delete(revision, key) else { return };
+        self.attach(key, previous.lease, 0);
+        exec.sub_revision += 1;
+        if let Some(scan) = &mut exec.scan {
+            scan.deleted += 1;
+            if with_previous && effects.needs_reply() {
+                scan.partial |= effects.reply.len() >= REPLY_BYTES_MAX;
+                if !scan.partial {
+                    self.write_previous(key, Some(previous), 0, &mut effects.reply);
                 }
             }
         }
-        if self.tells(run, effects) {
-            emit_deletion(key, revision, &mut effects.changes);
-            if self.watched.get() == Detail::Before {
-                self.emit_before(key, Some(before), BEFORE, &mut effects.changes);
+        if self.should_emit_event(exec, effects) {
+            write_deletion(key, revision, &mut effects.changes);
+            if self.watch_detail.get() == WatchDetail::WithPrevious {
+                self.write_previous(key, Some(previous), PREV_KV, &mut effects.changes);
             }
         }
     }
 
-    fn begin_sweep(run: &mut Run, effects: &mut Effects) {
-        if run.sweep.is_none() {
+    fn begin_deletion(exec: &mut Execution, effects: &mut Effects) {
+        if exec.scan.is_none() {
             let start = reply::begin(&mut effects.reply);
             effects.reply.extend_from_slice(&[0; 8]);
-            run.sweep = Some(Sweep { start, deleted: 0, partial: false, gather: None, next: None });
+            exec.scan = Some(ScanState {
+                reply_offset: start,
+                deleted: 0,
+                partial: false,
+                builder: None,
+                next_key: None,
+            });
         }
     }
 
-    fn end_sweep(&mut self, run: &mut Run, effects: &mut Effects) {
-        if let Some(sweep) = run.sweep.take() {
-            let body = sweep.start + reply::HEAD;
-            effects.reply[body..body + 8].copy_from_slice(&sweep.deleted.to_le_bytes());
-            let flags = u16::from(sweep.partial) * reply_flag::PARTIAL;
-            reply::finish(&mut effects.reply, sweep.start, Status::Ok, flags, self.now(run));
+    fn finish_deletion(&mut self, exec: &mut Execution, effects: &mut Effects) {
+        if let Some(scan) = exec.scan.take() {
+            let body_offset = scan.reply_offset + reply::HEADER_BYTES;
+            effects.reply[body_offset..body_offset + 8].copy_from_slice(&scan.deleted.to_le_bytes());
+            let flags = u16::from(scan.partial) * reply_flag::PARTIAL;
+            reply::finish(
+                &mut effects.reply,
+                scan.reply_offset,
+                Status::Ok,
+                flags,
+                self.pending_revision(exec),
+            );
         }
     }
 
     fn delete(
         &mut self,
         delete: &ArchivedDelete,
-        run: &mut Run,
+        exec: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
-    ) -> Flow {
-        Kv::begin_sweep(run, effects);
-        let keep = delete.flags.to_native() & flag::BEFORE != 0;
-        let from = run.sweep.as_mut().and_then(|sweep| sweep.next.take());
+    ) -> Progress {
+        Kv::begin_deletion(exec, effects);
+        let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
+        let from = exec.scan.as_mut().and_then(|scan| scan.next_key.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        let (mut full, mut bytes) = (None, 0);
+        let (mut stop_key, mut bytes) = (None, 0);
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         if from.is_none() && !delete.end.is_empty() && self.is_all_deleted(range) {
             *visits = visits.saturating_sub(4);
-            self.end_sweep(run, effects);
-            return Flow::Done;
+            self.finish_deletion(exec, effects);
+            return Progress::Done;
         }
-        let next = self.store.scan(range, NOW, visits, |key, version| {
-            if keys.len() == SLICE_DELETES || bytes >= VISITS * BYTES_PER_VISIT {
-                full = Some(key.to_vec());
+        let next = self.store.scan(range, LATEST, visits, |key, version| {
+            if keys.len() == DELETES_PER_TURN || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
+                stop_key = Some(key.to_vec());
                 return false;
             }
             keys.push(key.to_vec());
             bytes += version.value().len();
             true
         });
-        let (mut moved, mut rest) = (0, keys.iter());
-        while moved < VISITS
+        let (mut copy_cost, mut rest) = (0, keys.iter());
+        while copy_cost < VISITS_PER_TURN
             && let Some(key) = rest.next()
         {
-            self.delete_one(key, keep, run, effects);
-            moved += self.moved();
+            self.delete_key(key, with_previous, exec, effects);
+            copy_cost += self.take_copy_cost();
         }
-        let next = rest.next().cloned().or(full).or(next);
+        let next = rest.next().cloned().or(stop_key).or(next);
         if next.is_some() {
             if planted::is(Bug::DeleteByTurns) {
-                self.commit(run, effects);
-                run.sub = 0;
+                self.commit(exec, effects);
+                exec.sub_revision = 0;
             }
-            if let Some(sweep) = &mut run.sweep {
-                sweep.next = next;
+            if let Some(scan) = &mut exec.scan {
+                scan.next_key = next;
             }
             *visits = 0;
-            return Flow::Again;
+            return Progress::Pending;
         }
         *visits = visits.saturating_sub(keys.len());
-        self.end_sweep(run, effects);
-        Flow::Done
+        self.finish_deletion(exec, effects);
+        Progress::Done
     }
 
-    fn revoke(&mut self, lease: u64, run: &mut Run, visits: &mut usize, effects: &mut Effects) -> Flow {
-        Kv::begin_sweep(run, effects);
+    fn revoke(
+        &mut self,
+        lease: u64,
+        exec: &mut Execution,
+        visits: &mut usize,
+        effects: &mut Effects,
+    ) -> Progress {
+        Kv::begin_deletion(exec, effects);
         let start = lease.to_be_bytes();
         let mut keys = Vec::new();
         // Deleting a key detaches it, so each turn can start at the lease's first key.
-        for (stored, _) in self.store.tables[ATTACHED].ascend(Bound::Included(&start)) {
-            if !stored.starts_with(&start) || keys.len() == SLICE_DELETES {
+        for (stored, _) in self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start)) {
+            if !stored.starts_with(&start) || keys.len() == DELETES_PER_TURN {
                 break;
             }
             keys.push(stored.to_vec());
         }
-        let mut moved = 0;
+        let mut copy_cost = 0;
         let mut rest = keys.iter();
-        while moved < VISITS
+        while copy_cost < VISITS_PER_TURN
             && let Some(key) = rest.next()
         {
-            self.delete_one(&key[8..], false, run, effects);
-            moved += self.moved();
+            self.delete_key(&key[8..], false, exec, effects);
+            copy_cost += self.take_copy_cost();
         }
-        if keys.len() == SLICE_DELETES || rest.next().is_some() {
+        if keys.len() == DELETES_PER_TURN || rest.next().is_some() {
             *visits = 0;
-            return Flow::Again;
+            return Progress::Pending;
         }
-        self.end_lease(lease);
-        self.end_sweep(run, effects);
-        Flow::Done
+        self.remove_lease(lease);
+        self.finish_deletion(exec, effects);
+        Progress::Done
     }
 
     fn range_step(
         &mut self,
         range: &super::ops::ArchivedRange,
-        run: &mut Run,
+        exec: &mut Execution,
         visits: &mut usize,
         effects: &mut Effects,
-    ) -> Flow {
-        if !effects.is_wanted() {
+    ) -> Progress {
+        if !effects.needs_reply() {
             *visits = visits.saturating_sub(1);
-            return Flow::Done;
+            return Progress::Done;
         }
-        if run.sweep.is_none() && !range.end.is_empty() && self.level >= crate::machine::LIMITS_LEVEL {
-            if run.scanned >= SCANNED_MAX {
-                let back = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
-                let next = if back { range.end.to_vec() } else { range.key.to_vec() };
-                Gather::begin(&mut effects.reply).finish(
+        if exec.scan.is_none() && !range.end.is_empty() && self.level >= crate::machine::LIMITS_LEVEL {
+            if exec.scanned_records >= SCANNED_MAX {
+                let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
+                let next = if reverse { range.end.to_vec() } else { range.key.to_vec() };
+                RangeBuilder::begin(&mut effects.reply).finish(
                     range,
                     Some(next),
-                    self.now(run),
+                    self.pending_revision(exec),
                     &mut effects.reply,
                 );
-                return Flow::Done;
+                return Progress::Done;
             }
-            run.scanned += self.scan_cost(range);
+            exec.scanned_records += self.scan_cost(range);
         }
         let length = effects.reply.len();
-        let at = match range.revision.to_native() {
-            0 => NOW,
+        let revision = match range.revision.to_native() {
+            0 => LATEST,
             revision => revision,
         };
-        let mut sweep = run.sweep.take().unwrap_or_else(|| {
+        let mut scan = exec.scan.take().unwrap_or_else(|| {
             let start = effects.reply.len();
-            let gather = Some(Gather::begin(&mut effects.reply));
-            Sweep { start, deleted: 0, partial: false, gather, next: None }
+            let builder = Some(RangeBuilder::begin(&mut effects.reply));
+            ScanState { reply_offset: start, deleted: 0, partial: false, builder, next_key: None }
         });
-        let from = sweep.next.take();
-        let Some(gather) = &mut sweep.gather else { unreachable!("a range's sweep gathers") };
-        // Sorting can make a cut reply small enough to be replicated, so earlier levels must cut where they always did.
-        gather.full_at = match self.level >= crate::machine::LIMITS_LEVEL {
-            true => REPLY_BYTES.saturating_sub(run.dropped),
-            false => gather.full_at.min(REPLY_BYTES),
+        let from = scan.next_key.take();
+        let Some(builder) = &mut scan.builder else { unreachable!("a range's sweep gathers") };
+        // Sorting can make a truncated reply small enough to become replicated state, so older feature levels must keep their
+        // original limit.
+        builder.len_limit = match self.level >= crate::machine::LIMITS_LEVEL {
+            true => REPLY_BYTES_MAX.saturating_sub(exec.dropped_bytes),
+            false => builder.len_limit.min(REPLY_BYTES_MAX),
         };
-        let (next, full) = gather.slice(&self.store, range, from.as_deref(), at, visits, &mut effects.reply);
+        let (next, is_full) =
+            builder.scan_step(&self.store, range, from.as_deref(), revision, visits, &mut effects.reply);
         *visits = visits.saturating_sub((effects.reply.len() - length) / BYTES_PER_VISIT);
-        if next.is_some() && !full {
-            sweep.next = next;
-            run.sweep = Some(sweep);
-            return Flow::Again;
+        if next.is_some() && !is_full {
+            scan.next_key = next;
+            exec.scan = Some(scan);
+            return Progress::Pending;
         }
-        if let Some(gather) = sweep.gather {
-            let gathered = effects.reply.len();
-            gather.finish(range, next, self.now(run), &mut effects.reply);
-            run.dropped += gathered.saturating_sub(effects.reply.len());
+        if let Some(builder) = scan.builder {
+            let unsorted_len = effects.reply.len();
+            builder.finish(range, next, self.pending_revision(exec), &mut effects.reply);
+            exec.dropped_bytes += unsorted_len.saturating_sub(effects.reply.len());
         }
-        Flow::Done
+        Progress::Done
     }
 }
 
-/// Where the changes of this revision begin.
-pub(super) fn begin_group(run: &mut Run, effects: &mut Effects) -> usize {
-    *run.group.get_or_insert_with(|| {
+/// Starts this revision's event group if necessary, and returns its offset.
+pub(super) fn begin_group(exec: &mut Execution, effects: &mut Effects) -> usize {
+    *exec.group_offset.get_or_insert_with(|| {
         let start = effects.changes.len();
         effects.changes.extend_from_slice(&[0; 16]);
         start
     })
 }
 
-/// Writes the head of a group of changes, whose events follow it up to the end of `out`.
+/// Fills in the header of the event group that extends from `start` to the end of `out`.
 pub(super) fn close_group(revision: u64, start: usize, events: u32, out: &mut [u8]) {
     let length = (out.len() - start - 16) as u32;
-    let head = &mut out[start..start + 16];
-    head[..8].copy_from_slice(&revision.to_le_bytes());
-    head[8..12].copy_from_slice(&events.to_le_bytes());
-    head[12..].copy_from_slice(&length.to_le_bytes());
+    let header = &mut out[start..start + 16];
+    header[..8].copy_from_slice(&revision.to_le_bytes());
+    header[8..12].copy_from_slice(&events.to_le_bytes());
+    header[12..].copy_from_slice(&length.to_le_bytes());
 }

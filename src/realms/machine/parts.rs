@@ -1,9 +1,9 @@
-//! The machine as checkpoints see it, and the leaves that its commands and queries need.
+//! The machine's interface for checkpoints, and for prefetching the leaves that commands and queries need.
 
-use quorate_state::checkpoint::{Note, PartId, Parts};
-use quorate_state::snapshot::TRAIL;
-use quorate_state::table::Changed;
-use quorate_state::{Command, Table, Trail, Wants};
+use quorate_state::checkpoint::{PartId, StateParts, SummaryFn};
+use quorate_state::snapshot::HISTORY_TABLE;
+use quorate_state::table::DirtyStats;
+use quorate_state::{Command, History, PrefetchSet, Table};
 
 use super::Machine;
 use crate::register::Registers;
@@ -11,37 +11,44 @@ use crate::{Realm, kv, tree};
 
 impl Machine {
     /// Brings the tables up to date, so that a checkpoint can begin.
-    pub fn settle(&mut self) {
-        self.all_mut().into_iter().for_each(|(_, realm)| realm.settle());
+    pub fn flush(&mut self) {
+        self.realms_mut().into_iter().for_each(|(_, realm)| realm.flush());
     }
 
     /// The leaves that the next checkpoint has to write.
-    pub fn changed(&self) -> Changed {
-        let tables = self.all().into_iter().flat_map(|(_, realm)| realm.tables()).map(Table::changed);
-        tables.fold(Changed::default(), |sum, one| Changed {
-            leaves: sum.leaves + one.leaves,
-            bytes: sum.bytes + one.bytes,
+    pub fn dirty_stats(&self) -> DirtyStats {
+        let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables()).map(Table::dirty_stats);
+        tables.fold(DirtyStats::default(), |total, stats| DirtyStats {
+            leaves: total.leaves + stats.leaves,
+            bytes: total.bytes + stats.bytes,
         })
     }
 
-    /// Records and their bytes, without the history.
+    /// The number of records and their size in bytes, excluding the history.
     pub fn table_size(&self) -> (u64, u64) {
-        let tables = self.all().into_iter().flat_map(|(_, realm)| realm.tables());
-        tables.fold((0, 0), |sum, table| (sum.0 + table.len(), sum.1 + table.bytes()))
+        let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables());
+        tables.fold((0, 0), |total, table| (total.0 + table.len(), total.1 + table.bytes()))
     }
 
-    /// See `Realm::wants`.
-    pub fn wants(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
-        self.realm(command.envelope.realm)
-            .is_none_or(|realm| command.envelope.refused == 0 && realm.wants(command, wants))
+    /// See `Realm::request_leaves`.
+    pub fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.realm(command.envelope.realm).is_none_or(|realm| {
+            command.envelope.rejected_replies == 0 && realm.request_leaves(command, prefetch)
+        })
     }
 
-    /// See `Realm::query_wants`. A query that `user` may not ask needs no leaves.
-    pub fn query_wants(&self, realm: u8, user: u32, query: &[u8], wants: &mut Wants) -> bool {
-        let before = wants.len();
-        let is_single = self.realm(realm).is_some_and(|realm| realm.query_wants(query, wants));
-        if wants.len() > before && self.may_ask(realm, user, query, &mut 0).is_err() {
-            wants.truncate(before);
+    /// See `Realm::request_query_leaves`. Requests no leaves if `user` lacks permission for the query.
+    pub fn request_query_leaves(
+        &self,
+        realm: u8,
+        user: u32,
+        query: &[u8],
+        prefetch: &mut PrefetchSet,
+    ) -> bool {
+        let start_len = prefetch.len();
+        let is_single = self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
+        if prefetch.len() > start_len && self.authorize_query(realm, user, query, &mut 0).is_err() {
+            prefetch.truncate(start_len);
         }
         is_single
     }
@@ -50,57 +57,67 @@ impl Machine {
         &self.registers
     }
 
-    /// The tables whose leaves may be away.
-    fn paged(&self) -> [&Table; 3] {
+    /// The tables whose leaves can be evicted.
+    fn paged_tables(&self) -> [&Table; 3] {
         [&self.kv.tables()[kv::KEYS], &self.tree.tables()[tree::NODES], self.registers.table()]
     }
 
     /// The number of leaves that are on disk only.
-    pub fn away(&self) -> u64 {
-        self.paged().map(Table::away).iter().sum()
+    pub fn evicted_count(&self) -> u64 {
+        self.paged_tables().map(Table::evicted_count).iter().sum()
     }
 
-    /// See `Table::superseded`.
-    pub fn superseded(&self, realm: u8) -> u64 {
+    /// See `Table::superseded_bytes`.
+    pub fn superseded_bytes(&self, realm: u8) -> u64 {
         let Some(realm) = self.realm(realm) else { return 0 };
-        realm.tables().iter().map(Table::superseded).chain(realm.trail().map(Trail::superseded)).sum()
+        realm
+            .tables()
+            .iter()
+            .map(Table::superseded_bytes)
+            .chain(realm.history().map(History::superseded_bytes))
+            .sum()
     }
 
-    /// See `Table::loans`.
-    pub fn loans(&self) -> usize {
-        self.paged().map(Table::loans).iter().sum()
+    /// See `Table::cached_pages`.
+    pub fn read_cache_len(&self) -> usize {
+        self.paged_tables().map(Table::cached_pages).iter().sum()
     }
 
-    /// See `Table::trim_loans`.
-    pub fn trim_loans(&mut self) -> bool {
-        self.kv.tables_mut()[kv::KEYS].trim_loans() | self.tree.tables_mut()[tree::NODES].trim_loans()
+    /// See `Table::trim_read_cache`.
+    pub fn trim_read_cache(&mut self) -> bool {
+        self.kv.tables_mut()[kv::KEYS].trim_read_cache()
+            | self.tree.tables_mut()[tree::NODES].trim_read_cache()
     }
 
-    pub fn return_loans(&mut self) {
-        self.kv.tables_mut()[kv::KEYS].return_loans();
-        self.tree.tables_mut()[tree::NODES].return_loans();
-        self.registers.tables_mut()[0].return_loans();
+    pub fn clear_read_cache(&mut self) {
+        self.kv.tables_mut()[kv::KEYS].clear_read_cache();
+        self.tree.tables_mut()[tree::NODES].clear_read_cache();
+        self.registers.tables_mut()[0].clear_read_cache();
     }
 }
 
-impl Parts for Machine {
-    fn tables(&self) -> Vec<(PartId, Option<Note>)> {
-        let all = self.all().into_iter();
-        all.flat_map(|(id, realm)| {
-            (0..realm.tables().len()).map(move |at| ([id as u8, at as u8], realm.note(at)))
-        })
-        .collect()
+impl StateParts for Machine {
+    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
+        let realms = self.realms().into_iter();
+        realms
+            .flat_map(|(id, realm)| {
+                (0..realm.tables().len()).map(move |index| ([id as u8, index as u8], realm.summary_fn(index)))
+            })
+            .collect()
     }
 
-    fn table(&mut self, [realm, at]: PartId) -> &mut Table {
-        &mut self.realm_mut(realm).expect("the id is one of `tables`").tables_mut()[usize::from(at)]
+    fn table(&mut self, [realm, index]: PartId) -> &mut Table {
+        &mut self.realm_mut(realm).expect("the id is one of `tables`").tables_mut()[usize::from(index)]
     }
 
-    fn trails(&self) -> Vec<(PartId, &Trail)> {
-        self.all().into_iter().filter_map(|(id, realm)| Some(([id as u8, TRAIL], realm.trail()?))).collect()
+    fn histories(&self) -> Vec<(PartId, &History)> {
+        self.realms()
+            .into_iter()
+            .filter_map(|(id, realm)| Some(([id as u8, HISTORY_TABLE], realm.history()?)))
+            .collect()
     }
 
     fn is_busy(&self) -> bool {
-        self.running
+        self.is_mid_command
     }
 }

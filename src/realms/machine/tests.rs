@@ -1,9 +1,9 @@
 use quorate_base::{BootCount, NodeId, Origin, Rng};
-use quorate_state::snapshot::{Loader, Slice};
+use quorate_state::snapshot::{EncodeStep, Loader};
 
 use super::*;
-use crate::core::{self, Open};
-use crate::kv::ops::{self, Found, Op, Put, Query, Range};
+use crate::core::{self, OpenSession};
+use crate::kv::ops::{self, Op, Put, Query, Range, RangeResult};
 use crate::register;
 use crate::reply::{Reply, Status};
 
@@ -12,52 +12,57 @@ fn envelope(realm: RealmId, kind: u8) -> Envelope {
 }
 
 /// Applies one command and returns its reply.
-fn apply(machine: &mut Machine, envelope: Envelope, payload: &[u8]) -> Result<(Applied, Vec<u8>), Halt> {
-    let mut effects = Effects::of(true);
-    let applied = machine.apply(&Stamp::default(), &Command { envelope, payload }, true, &mut effects)?;
+fn apply(
+    machine: &mut Machine,
+    envelope: Envelope,
+    payload: &[u8],
+) -> Result<(ApplyResult, Vec<u8>), HaltError> {
+    let mut effects = Effects::new(true);
+    let applied =
+        machine.apply(&ApplyContext::default(), &Command { envelope, payload }, true, &mut effects)?;
     Ok((applied, effects.reply))
 }
 
-fn write(machine: &mut Machine, envelope: Envelope, value: u64) -> (Applied, Vec<u8>) {
+fn write(machine: &mut Machine, envelope: Envelope, value: u64) -> (ApplyResult, Vec<u8>) {
     let put = Put { key: b"key".into(), value: value.to_le_bytes().into(), ..Put::default() };
     apply(machine, envelope, &Op::Put(put).encode()).unwrap()
 }
 
 fn revision(reply: &[u8]) -> u64 {
-    Reply::take(&mut &reply[..]).unwrap().revision
+    Reply::decode(&mut &reply[..]).unwrap().revision
 }
 
-/// Value and revision as a reader sees them.
+/// Reads the test key. Returns its value and the store's revision.
 fn value(machine: &Machine) -> (u64, u64) {
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let query = Query::Range(Range { key: b"key".into(), ..Range::default() });
-    machine.read(RealmId::Kv as u8, &query.encode(), &mut answer);
-    let reply = Reply::take(&mut &answer[..]).unwrap();
-    let mut bytes = Found::open(reply.body).unwrap().bytes;
-    let record = ops::Record::take(&mut bytes).unwrap();
+    machine.read(RealmId::Kv as u8, &query.encode(), &mut response);
+    let reply = Reply::decode(&mut &response[..]).unwrap();
+    let mut bytes = RangeResult::parse(reply.body).unwrap().bytes;
+    let record = ops::Record::decode(&mut bytes).unwrap();
     (u64::from_le_bytes(record.value.try_into().unwrap()), reply.revision)
 }
 
 fn status(reply: &[u8]) -> Status {
-    Reply::take(&mut &reply[..]).unwrap().status
+    Reply::decode(&mut &reply[..]).unwrap().status
 }
 
-fn open(machine: &mut Machine, window: u16) -> u64 {
-    let payload = Open { window, ttl_ms: 10_000 }.encode();
-    let (_, reply) = apply(machine, envelope(RealmId::Core, core::OPEN), &payload).unwrap();
-    let body = Reply::take(&mut &reply[..]).unwrap().body;
+fn open_session(machine: &mut Machine, window: u16) -> u64 {
+    let payload = OpenSession { window, ttl_ms: 10_000 }.encode();
+    let (_, reply) = apply(machine, envelope(RealmId::Core, core::OPEN_SESSION), &payload).unwrap();
+    let body = Reply::decode(&mut &reply[..]).unwrap().body;
     u64::from_le_bytes(body[..8].try_into().unwrap())
 }
 
 /// Saves a snapshot of the machine and loads it into a new one.
-fn reloaded(machine: &mut Machine) -> Machine {
+fn reload(machine: &mut Machine) -> Machine {
     let digest = machine.digest();
-    let (mut view, mut loader) = (machine.freeze(Index(1)), Loader::new(Index(1)));
+    let (mut encoder, mut loader) = (machine.freeze(Index(1)), Loader::new(Index(1)));
     loop {
-        match view.advance(1_000) {
-            Slice::More => {}
-            Slice::Chunk(block) => drop(loader.feed(block.padded()).unwrap()),
-            Slice::End => break,
+        match encoder.advance(1_000) {
+            EncodeStep::More => {}
+            EncodeStep::Chunk(block) => drop(loader.feed(block.padded()).unwrap()),
+            EncodeStep::End => break,
         }
     }
     let mut loaded = Machine::new();
@@ -69,40 +74,44 @@ fn reloaded(machine: &mut Machine) -> Machine {
 #[test]
 fn an_unknown_command_halts_the_machine() {
     let mut machine = Machine::new();
-    let feature = Envelope { feature: FEATURE + 1, ..envelope(RealmId::Register, register::WRITE) };
+    let feature = Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
     assert_eq!(
         apply(&mut machine, feature, &[]),
-        Err(Halt::Feature { needed: FEATURE + 1, newest: FEATURE })
+        Err(HaltError::UnsupportedLevel { needed: FEATURE_LEVEL + 1, max_level: FEATURE_LEVEL })
     );
     for (realm, kind) in [(RealmId::Register as u8, 99), (9, 1), (RealmId::Catalog as u8, 99)] {
         let unknown = Envelope { realm, kind, ..Envelope::default() };
-        assert_eq!(apply(&mut machine, unknown, &[]), Err(Halt::Unknown { realm, kind }));
+        assert_eq!(apply(&mut machine, unknown, &[]), Err(HaltError::UnknownCommand { realm, kind }));
     }
 }
 
 #[test]
-fn an_origin_counts_its_commands() {
+fn commands_of_an_origin_apply_in_sequence() {
     let mut machine = Machine::new();
-    let stamped = |boot, sequence| Envelope {
+    let envelope_for = |boot, sequence| Envelope {
         origin: Origin::new(NodeId(1), 0, BootCount(boot)),
         sequence,
         ..envelope(RealmId::Kv, ops::WRITE)
     };
     let expect = |machine: &mut Machine, boot, sequence, applied| {
-        assert_eq!(write(machine, stamped(boot, sequence), 5).0, applied, "boot {boot}, sequence {sequence}");
+        assert_eq!(
+            write(machine, envelope_for(boot, sequence), 5).0,
+            applied,
+            "boot {boot}, sequence {sequence}"
+        );
     };
-    expect(&mut machine, 1, 2, Applied::Dropped(Admission::Early));
-    expect(&mut machine, 1, 1, Applied::Done);
-    expect(&mut machine, 1, 1, Applied::Dropped(Admission::Repeated));
-    expect(&mut machine, 1, 3, Applied::Dropped(Admission::Early));
-    let mut machine = reloaded(&mut machine);
-    expect(&mut machine, 1, 2, Applied::Done);
-    // The node's next boot ends this one, for all of its lanes.
-    expect(&mut machine, 2, 1, Applied::Done);
-    expect(&mut machine, 1, 3, Applied::Dropped(Admission::Fenced));
-    let mut machine = reloaded(&mut machine);
-    expect(&mut machine, 1, 3, Applied::Dropped(Admission::Fenced));
-    expect(&mut machine, 2, 2, Applied::Done);
+    expect(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
+    expect(&mut machine, 1, 1, ApplyResult::Done);
+    expect(&mut machine, 1, 1, ApplyResult::Dropped(Admission::Duplicate));
+    expect(&mut machine, 1, 3, ApplyResult::Dropped(Admission::OutOfOrder));
+    let mut machine = reload(&mut machine);
+    expect(&mut machine, 1, 2, ApplyResult::Done);
+    // A command from the node's next boot fences the previous boot on all edges.
+    expect(&mut machine, 2, 1, ApplyResult::Done);
+    expect(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
+    let mut machine = reload(&mut machine);
+    expect(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
+    expect(&mut machine, 2, 2, ApplyResult::Done);
 }
 
 /// Regression: boot counts start from the wall clock. If a new disk was formatted while the clock was behind, all of that node's
@@ -119,29 +128,29 @@ fn a_new_disk_may_have_a_lower_boot_count() {
         )
         .0
     };
-    assert_eq!(write(1_000_000, 1), Applied::Done);
-    assert_eq!(write(7, 1), Applied::Done);
-    assert_eq!(write(7, 2), Applied::Done);
-    assert_eq!(write(1_000_000, 2), Applied::Dropped(Admission::Fenced));
+    assert_eq!(write(1_000_000, 1), ApplyResult::Done);
+    assert_eq!(write(7, 1), ApplyResult::Done);
+    assert_eq!(write(7, 2), ApplyResult::Done);
+    assert_eq!(write(1_000_000, 2), ApplyResult::Dropped(Admission::Fenced));
 }
 
 #[test]
 fn a_retried_request_gets_its_first_result() {
     let mut machine = Machine::new();
-    let session = open(&mut machine, 2);
-    let asked = |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
-    let first = write(&mut machine, asked(1), 10).1;
-    let second = write(&mut machine, asked(2), 20).1;
-    assert_eq!(write(&mut machine, asked(1), 10).1, first);
-    let mut machine = reloaded(&mut machine);
-    assert_eq!(write(&mut machine, asked(2), 20).1, second);
+    let session = open_session(&mut machine, 2);
+    let request_envelope = |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
+    let first = write(&mut machine, request_envelope(1), 10).1;
+    let second = write(&mut machine, request_envelope(2), 20).1;
+    assert_eq!(write(&mut machine, request_envelope(1), 10).1, first);
+    let mut machine = reload(&mut machine);
+    assert_eq!(write(&mut machine, request_envelope(2), 20).1, second);
     assert_eq!(revision(&first), 2);
     // The third request pushes the first out of the window.
-    assert_eq!(revision(&write(&mut machine, asked(3), 30).1), 4);
-    assert_eq!(status(&write(&mut machine, asked(1), 10).1), Status::Stale);
+    assert_eq!(revision(&write(&mut machine, request_envelope(3), 30).1), 4);
+    assert_eq!(status(&write(&mut machine, request_envelope(1), 10).1), Status::Stale);
     // A retry after the session's expiry is not executed again.
     let _ = apply(&mut machine, envelope(RealmId::Core, core::EXPIRE), &session.to_le_bytes()).unwrap();
-    assert_eq!(status(&write(&mut machine, asked(3), 30).1), Status::SessionGone);
+    assert_eq!(status(&write(&mut machine, request_envelope(3), 30).1), Status::SessionExpired);
     assert_eq!(value(&machine), (30, 4));
 }
 
@@ -151,9 +160,9 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
         let mut rng = Rng::new(seed);
         let mut machine = Machine::new();
         let window = rng.between(1, 9);
-        let session = open(&mut machine, window as u16);
+        let session = open_session(&mut machine, window as u16);
         let (mut executed, mut acknowledged) = (std::collections::BTreeMap::new(), 0);
-        let mut high = 0;
+        let mut max_request = 0;
         for _ in 0..400 {
             // A client never sends beyond its window, but delayed copies of old requests may arrive.
             let request = rng.between(1.max(acknowledged.max(20u64) - 20), acknowledged + window);
@@ -162,18 +171,18 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
             match status(&reply) {
                 Status::Ok => {
                     let revision = revision(&reply);
-                    let known = *executed.entry(request).or_insert(revision);
-                    assert_eq!(known, revision, "seed {seed}: request {request} was executed twice");
+                    let first_revision = *executed.entry(request).or_insert(revision);
+                    assert_eq!(first_revision, revision, "seed {seed}: request {request} was executed twice");
                 }
-                Status::Stale => assert!(request + window <= high.max(request), "seed {seed}"),
+                Status::Stale => assert!(request + window <= max_request.max(request), "seed {seed}"),
                 other => panic!("seed {seed}: {other}"),
             }
-            high = high.max(request);
+            max_request = max_request.max(request);
             while executed.contains_key(&(acknowledged + 1)) {
                 acknowledged += 1;
             }
             if rng.chance(0.02) {
-                machine = reloaded(&mut machine);
+                machine = reload(&mut machine);
             }
         }
         assert_eq!(value(&machine).1, executed.len() as u64 + 1);
@@ -183,63 +192,64 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
 #[test]
 fn results_are_stored_on_replicas_without_a_waiting_client() {
     let mut replicas = [Machine::new(), Machine::new()];
-    let session = replicas.each_mut().map(|machine| open(machine, 4))[0];
+    let session = replicas.each_mut().map(|machine| open_session(machine, 4))[0];
     for request in 1..=600u64 {
-        let asked = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
+        let request_envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
         let payload = Op::Put(Put { key: request.to_be_bytes().into(), ..Put::default() }).encode();
-        for (at, machine) in replicas.iter_mut().enumerate() {
+        for (index, machine) in replicas.iter_mut().enumerate() {
             let mut effects = Effects::default();
             let applied = machine.apply(
-                &Stamp::default(),
-                &Command { envelope: asked, payload: &payload },
-                at == 0,
+                &ApplyContext::default(),
+                &Command { envelope: request_envelope, payload: &payload },
+                index == 0,
                 &mut effects,
             );
-            assert_eq!(applied, Ok(Applied::Done));
+            assert_eq!(applied, Ok(ApplyResult::Done));
             // The digest must not depend on batch sizes.
-            if request % (3 + at as u64) == 0 {
+            if request % (3 + index as u64) == 0 {
                 machine.end_batch();
             }
         }
     }
-    let [one, two] = &mut replicas;
-    assert_eq!(one.digest(), two.digest());
+    let [first, second] = &mut replicas;
+    assert_eq!(first.digest(), second.digest());
 }
 
 #[test]
 fn expiry_is_proposed_for_a_silent_session() {
     let mut machine = Machine::new();
-    let session = open(&mut machine, 1);
-    machine.lead(Nanos::from_millis(1_000));
-    assert!(machine.touch(RealmId::Core as u8, session, Nanos::from_millis(5_000)));
+    let session = open_session(&mut machine, 1);
+    machine.on_become_leader(Nanos::from_millis(1_000));
+    assert!(machine.keep_alive(RealmId::Core as u8, session, Nanos::from_millis(5_000)));
     let mut out = Vec::new();
-    assert_eq!(machine.due(Nanos::from_millis(14_999), 10, &mut out), 0);
-    assert_eq!(machine.due(Nanos::from_millis(15_000), 10, &mut out), 1);
-    assert!(!machine.touch(RealmId::Core as u8, session, Nanos::from_millis(15_000)));
-    let command = Command::all(&out).next().unwrap();
+    assert_eq!(machine.poll_due_commands(Nanos::from_millis(14_999), 10, &mut out), 0);
+    assert_eq!(machine.poll_due_commands(Nanos::from_millis(15_000), 10, &mut out), 1);
+    assert!(!machine.keep_alive(RealmId::Core as u8, session, Nanos::from_millis(15_000)));
+    let command = Command::decode_all(&out).next().unwrap();
     let _ = apply(&mut machine, command.envelope, command.payload).unwrap();
-    assert!(!machine.touch(RealmId::Core as u8, session, Nanos::from_millis(15_001)));
-    assert_eq!(machine.next_due(), Nanos::MAX);
+    assert!(!machine.keep_alive(RealmId::Core as u8, session, Nanos::from_millis(15_001)));
+    assert_eq!(machine.next_deadline(), Nanos::MAX);
 }
 
-/// Regression: the leader proposed its compactions as an anonymous user, whom authentication refused.
+/// Regression: the leader proposed compactions as an anonymous user, so they were denied when authentication was enabled.
 #[test]
 fn the_leader_compacts_although_authentication_is_on() {
     let mut machine = Machine::new();
-    machine.core.raise_level(FEATURE);
-    let _ = apply(&mut machine, envelope(RealmId::Kv, ops::BUDGET), &10_000u64.to_le_bytes()).unwrap();
+    machine.core.raise_level(FEATURE_LEVEL);
+    let _ = apply(&mut machine, envelope(RealmId::Kv, ops::SET_BUDGET), &10_000u64.to_le_bytes()).unwrap();
     while machine.kv().history_bytes().0 < 8_000 {
         let _ = write(&mut machine, envelope(RealmId::Kv, ops::WRITE), 1);
     }
     let root = || b"root".to_vec();
-    let acts = [
-        ops::Act::UserAdd { name: root(), hash: Vec::new() },
-        ops::Act::UserGrant { name: root(), role: root() },
-        ops::Act::Enable { secret: [1; 32] },
+    let auth_ops = [
+        ops::AuthOp::UserAdd { name: root(), hash: Vec::new() },
+        ops::AuthOp::UserGrant { name: root(), role: root() },
+        ops::AuthOp::Enable { secret: [1; 32] },
     ];
-    acts.iter().for_each(|act| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &act.encode())));
+    auth_ops.iter().for_each(|op| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &op.encode())));
     let mut commands = Vec::new();
-    machine.due(Nanos(1), 10, &mut commands);
-    Command::all(&commands).for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
-    assert!(machine.kv().has_users() && machine.kv().compacted() > 0);
+    machine.poll_due_commands(Nanos(1), 10, &mut commands);
+    Command::decode_all(&commands)
+        .for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
+    assert!(machine.kv().is_auth_enabled() && machine.kv().compact_revision() > 0);
 }

@@ -1,11 +1,11 @@
-//! Access control: a connection's ids, a znode's ACL (called a list here), and the permission checks.
+//! Access control: a connection's authenticated ids, a znode's ACL, and the permission checks.
 //!
 //! An ACL is stored as the jute vector that clients read. Every command and query carries its connection's ids in a compact
-//! encoding, because permissions are checked when it is applied.
+//! encoding, because the realm checks permissions during execution.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use super::LEVEL;
+use super::SASL_LEVEL;
 use super::jute::{AclEntry, Reader, Write};
 use super::ops::code;
 
@@ -60,23 +60,24 @@ impl Scheme {
 
 /// A connection's encoded ids: a two-byte total length, then for each id a scheme byte, a two-byte length and the text.
 #[derive(Clone, Copy, Debug)]
-pub struct Ids<'a>(&'a [u8]);
+pub struct AuthIds<'a>(&'a [u8]);
 
-impl<'a> Ids<'a> {
+impl<'a> AuthIds<'a> {
     /// Splits the ids off the front of a payload.
-    pub fn take(payload: &'a [u8]) -> Option<(Ids<'a>, &'a [u8])> {
+    pub fn take(payload: &'a [u8]) -> Option<(AuthIds<'a>, &'a [u8])> {
         let (length, rest) = payload.split_first_chunk::<2>()?;
         let (ids, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
-        Some((Ids(ids), rest))
+        Some((AuthIds(ids), rest))
     }
 
     pub fn iter(self) -> impl Iterator<Item = (Scheme, &'a [u8])> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
-            let (head, tail) = rest.split_first_chunk::<3>()?;
-            let (id, tail) = tail.split_at_checked(usize::from(u16::from_be_bytes([head[1], head[2]])))?;
+            let (header, tail) = rest.split_first_chunk::<3>()?;
+            let (id, tail) =
+                tail.split_at_checked(usize::from(u16::from_be_bytes([header[1], header[2]])))?;
             rest = tail;
-            Some((Scheme::from_byte(head[0])?, id))
+            Some((Scheme::from_byte(header[0])?, id))
         })
     }
 }
@@ -86,37 +87,37 @@ pub const IDS_MAX: usize = 3072;
 
 /// The ids that a connection has acquired. Ids are never removed.
 #[derive(Clone, Debug)]
-pub struct OwnIds(Vec<u8>);
+pub struct AuthIdSet(Vec<u8>);
 
-impl Default for OwnIds {
+impl Default for AuthIdSet {
     fn default() -> Self {
-        OwnIds(vec![0, 0])
+        AuthIdSet(vec![0, 0])
     }
 }
 
-impl OwnIds {
+impl AuthIdSet {
     /// Adds an id. Returns false if that would exceed `IDS_MAX`.
     pub fn add(&mut self, scheme: Scheme, id: &[u8]) -> bool {
-        if self.ids().iter().any(|known| known == (scheme, id)) {
+        if self.ids().iter().any(|existing| existing == (scheme, id)) {
             return true;
         }
         let length = self.0.len() - 2 + 3 + id.len();
         if length > IDS_MAX {
             return false;
         }
-        let whole = length as u16;
+        let total_len = length as u16;
         self.0.push(scheme as u8);
         self.0.extend_from_slice(&(id.len() as u16).to_be_bytes());
         self.0.extend_from_slice(id);
-        self.0[..2].copy_from_slice(&whole.to_be_bytes());
+        self.0[..2].copy_from_slice(&total_len.to_be_bytes());
         true
     }
 
-    pub fn ids(&self) -> Ids<'_> {
-        Ids(&self.0[2..])
+    pub fn ids(&self) -> AuthIds<'_> {
+        AuthIds(&self.0[2..])
     }
 
-    /// The encoding that `Ids::take` reads.
+    /// The encoding that `AuthIds::take` reads.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -130,93 +131,93 @@ pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyo
 
 /// The maximum size of an ACL after its `auth` entries are expanded. Every access to a znode scans its ACL. The door enforces
 /// this limit, and commands in the log are not checked again.
-const LIST_MAX: usize = 16 << 10;
+const ACL_BYTES_MAX: usize = 16 << 10;
 
-/// Whether this ACL stays within `LIST_MAX` for a client with these ids.
-pub fn fits(list: &[u8], ids: Ids<'_>) -> bool {
-    if list == OPEN {
+/// Whether this ACL stays within `ACL_BYTES_MAX` for a client with these ids.
+pub fn is_within_limit(acl: &[u8], ids: AuthIds<'_>) -> bool {
+    if acl == OPEN {
         return true;
     }
-    let own = || entries(list).filter(|entry| entry.scheme == Some(b"auth")).count() * ids.0.len();
-    list.len() <= LIST_MAX && list.len() + own() <= LIST_MAX
+    let expanded_len = || entries(acl).filter(|entry| entry.scheme == Some(b"auth")).count() * ids.0.len();
+    acl.len() <= ACL_BYTES_MAX && acl.len() + expanded_len() <= ACL_BYTES_MAX
 }
 
 /// The entries of a validated ACL.
-pub fn entries(list: &[u8]) -> impl Iterator<Item = AclEntry<'_>> {
-    let mut reader = Reader::new(list);
+pub fn entries(acl: &[u8]) -> impl Iterator<Item = AclEntry<'_>> {
+    let mut reader = Reader::new(acl);
     let count = reader.count(12).unwrap_or(0);
     (0..count).map_while(move |_| reader.acl().ok())
 }
 
 /// Whether this ACL grants `ids` at least one of `perms`.
-pub fn allows(list: &[u8], perms: i32, ids: Ids<'_>) -> bool {
-    if list == OPEN {
+pub fn allows(acl: &[u8], perms: i32, ids: AuthIds<'_>) -> bool {
+    if acl == OPEN {
         return true;
     }
-    let mut some = false;
-    for entry in entries(list) {
-        some = true;
+    let mut has_entries = false;
+    for entry in entries(acl) {
+        has_entries = true;
         if entry.perms & perms != 0 && ids_match(&entry, ids) {
             return true;
         }
     }
-    !some || ids.iter().any(|(scheme, _)| scheme == Scheme::Super)
+    !has_entries || ids.iter().any(|(scheme, _)| scheme == Scheme::Super)
 }
 
-fn ids_match(entry: &AclEntry<'_>, ids: Ids<'_>) -> bool {
-    let (Some(scheme), Some(wanted)) = (entry.scheme, entry.id) else { return false };
+fn ids_match(entry: &AclEntry<'_>, ids: AuthIds<'_>) -> bool {
+    let (Some(scheme), Some(acl_id)) = (entry.scheme, entry.id) else { return false };
     if scheme == b"world" {
-        return wanted == b"anyone";
+        return acl_id == b"anyone";
     }
-    ids.iter().any(|(have, id)| {
-        have.name() == scheme
-            && match have {
-                Scheme::Ip => ip_matches(id, wanted),
+    ids.iter().any(|(id_scheme, id)| {
+        id_scheme.name() == scheme
+            && match id_scheme {
+                Scheme::Ip => ip_matches(id, acl_id),
                 // The SASL user `super` matches every `sasl` entry.
-                Scheme::Sasl => id == b"super" || id == wanted,
-                _ => id == wanted,
+                Scheme::Sasl => id == b"super" || id == acl_id,
+                _ => id == acl_id,
             }
     })
 }
 
 /// Validates a client's ACL and normalizes it for storage: removes duplicates and expands `auth` entries.
-pub fn fix_up(list: Option<&[u8]>, ids: Ids<'_>, level: u16, out: &mut Vec<u8>) -> Result<(), i32> {
+pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec<u8>) -> Result<(), i32> {
     out.clear();
-    let list = list.ok_or(code::INVALID_ACL)?;
-    if list == OPEN {
+    let acl = acl.ok_or(code::INVALID_ACL)?;
+    if acl == OPEN {
         out.extend_from_slice(OPEN);
         return Ok(());
     }
     let mut count = 0;
     out.put_i32(0);
     let mut seen: Vec<AclEntry<'_>> = Vec::new();
-    for entry in entries(list) {
+    for entry in entries(acl) {
         if seen.contains(&entry) {
             continue;
         }
         seen.push(entry);
         let scheme = entry.scheme.ok_or(code::INVALID_ACL)?;
         if scheme == b"auth" {
-            let before = count;
-            for (have, id) in ids.iter().filter(|(have, _)| have.is_authenticated()) {
-                push(out, entry.perms, have.name(), id);
+            let start_count = count;
+            for (id_scheme, id) in ids.iter().filter(|(id_scheme, _)| id_scheme.is_authenticated()) {
+                write_entry(out, entry.perms, id_scheme.name(), id);
                 count += 1;
             }
-            if count == before {
+            if count == start_count {
                 return Err(code::INVALID_ACL);
             }
             continue;
         }
         let Some(id) = entry.id else {
             // ZooKeeper returns a marshalling error for a null id of a known scheme.
-            let known = matches!(scheme, b"world" | b"digest" | b"ip");
-            return Err(if known { code::MARSHALLING_ERROR } else { code::INVALID_ACL });
+            let is_known_scheme = matches!(scheme, b"world" | b"digest" | b"ip");
+            return Err(if is_known_scheme { code::MARSHALLING_ERROR } else { code::INVALID_ACL });
         };
-        let logs_in = scheme == b"sasl" && level >= LEVEL && is_principal(id);
-        if !logs_in && !is_valid(scheme, id) {
+        let is_sasl_principal = scheme == b"sasl" && level >= SASL_LEVEL && is_principal(id);
+        if !is_sasl_principal && !is_valid(scheme, id) {
             return Err(code::INVALID_ACL);
         }
-        push(out, entry.perms, scheme, id);
+        write_entry(out, entry.perms, scheme, id);
         count += 1;
     }
     if count == 0 {
@@ -227,45 +228,45 @@ pub fn fix_up(list: Option<&[u8]>, ids: Ids<'_>, level: u16, out: &mut Vec<u8>) 
 }
 
 /// Appends an ACL for a client without ADMIN permission, with the hashes of digests masked.
-pub fn write_masked(list: &[u8], out: &mut Vec<u8>) {
-    out.extend_from_slice(&list[..4]);
-    for entry in entries(list) {
+pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&acl[..4]);
+    for entry in entries(acl) {
         let (scheme, id) = (entry.scheme.unwrap_or_default(), entry.id.unwrap_or_default());
         match id.iter().position(|&b| b == b':') {
             Some(colon) if scheme == b"digest" => {
-                let shown = [&id[..colon], b":x"].concat();
-                push(out, entry.perms, scheme, &shown);
+                let masked = [&id[..colon], b":x"].concat();
+                write_entry(out, entry.perms, scheme, &masked);
             }
-            _ => push(out, entry.perms, scheme, id),
+            _ => write_entry(out, entry.perms, scheme, id),
         }
     }
 }
 
-/// The maximum number of bytes of a path that `note` records.
-const NOTED_MAX: usize = 256;
+/// The maximum number of bytes of a path that `append_denied_path` records.
+const DENIED_PATH_MAX: usize = 256;
 
-/// Appends the path to which access was denied to a reply, followed by its two-byte length and a zero byte. The door logs this
-/// note and removes it before it responds.
-pub fn note(path: &[u8], reply: &mut Vec<u8>) {
-    let path = &path[..path.len().min(NOTED_MAX)];
+/// Appends a trailer to a reply: the path to which access was denied, its two-byte length, and a zero byte. The door logs the
+/// path and removes the trailer before it responds.
+pub fn append_denied_path(path: &[u8], reply: &mut Vec<u8>) {
+    let path = &path[..path.len().min(DENIED_PATH_MAX)];
     reply.extend_from_slice(path);
     reply.extend_from_slice(&(path.len() as u16).to_be_bytes());
     reply.push(0);
 }
 
-/// Splits off the note that `note` appended, if any. Use this only on replies that end with an error code or a multi's end
-/// marker, because those never end in a zero byte otherwise.
-pub fn noted(reply: &[u8]) -> (&[u8], Option<&[u8]>) {
-    let noted = reply.split_last_chunk::<3>().and_then(|(rest, end)| match end {
+/// Splits off the trailer written by `append_denied_path`, if any. Use this only on replies that end with an error code or a
+/// multi's end marker, which cannot otherwise end in a zero byte.
+pub fn split_denied_path(reply: &[u8]) -> (&[u8], Option<&[u8]>) {
+    let parts = reply.split_last_chunk::<3>().and_then(|(rest, end)| match end {
         [high, low, 0] => {
             rest.split_at_checked(rest.len().checked_sub(usize::from(*high) << 8 | usize::from(*low))?)
         }
         _ => None,
     });
-    noted.map_or((reply, None), |(reply, path)| (reply, Some(path)))
+    parts.map_or((reply, None), |(reply, path)| (reply, Some(path)))
 }
 
-fn push(out: &mut Vec<u8>, perms: i32, scheme: &[u8], id: &[u8]) {
+fn write_entry(out: &mut Vec<u8>, perms: i32, scheme: &[u8], id: &[u8]) {
     out.put_i32(perms);
     out.put_bytes(scheme);
     out.put_bytes(id);
@@ -276,19 +277,20 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
         b"world" => id == b"anyone",
         b"digest" => {
             // Exactly two parts, ignoring trailing colons.
-            let end = id.iter().rposition(|&b| b != b':').map_or(0, |at| at + 1);
+            let end = id.iter().rposition(|&b| b != b':').map_or(0, |index| index + 1);
             id[..end].iter().filter(|&&b| b == b':').count() == 1
         }
         b"ip" => {
-            let (address, bits) = split_bits(id);
-            parse_ip(address).is_some_and(|ip| bits.is_none_or(|bits| prefix(bits, ip.len()).is_some()))
+            let (address, bits) = split_cidr(id);
+            parse_ip(address)
+                .is_some_and(|ip| bits.is_none_or(|bits| parse_prefix_len(bits, ip.len()).is_some()))
         }
         b"x509" => id.contains(&b'='),
         _ => false,
     }
 }
 
-/// `NAME`, or `NAME[/HOST]@REALM`.
+/// Whether `id` has the form `NAME` or `NAME[/HOST]@REALM`.
 fn is_principal(id: &[u8]) -> bool {
     let mut parts = id.split(|&b| b == b'@');
     let (name, realm) = (parts.next().unwrap_or_default(), parts.next());
@@ -296,14 +298,14 @@ fn is_principal(id: &[u8]) -> bool {
         && parts.next().is_none()
 }
 
-fn split_bits(expression: &[u8]) -> (&[u8], Option<&[u8]>) {
+fn split_cidr(expression: &[u8]) -> (&[u8], Option<&[u8]>) {
     match expression.iter().position(|&b| b == b'/') {
-        Some(at) => (&expression[..at], Some(&expression[at + 1..])),
+        Some(index) => (&expression[..index], Some(&expression[index + 1..])),
         None => (expression, None),
     }
 }
 
-fn prefix(bits: &[u8], bytes: usize) -> Option<usize> {
+fn parse_prefix_len(bits: &[u8], bytes: usize) -> Option<usize> {
     let bits = std::str::from_utf8(bits).ok()?.parse::<usize>().ok()?;
     (bits <= bytes * 8).then_some(bits)
 }
@@ -317,57 +319,63 @@ fn parse_ip(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn ip_matches(id: &[u8], expression: &[u8]) -> bool {
-    let (address, bits) = split_bits(expression);
-    let (Some(wanted), Some(have)) = (parse_ip(address), parse_ip(id)) else { return false };
+    let (address, bits) = split_cidr(expression);
+    let (Some(network), Some(client_ip)) = (parse_ip(address), parse_ip(id)) else { return false };
     let bits = match bits {
-        Some(bits) => prefix(bits, wanted.len()),
-        None => Some(wanted.len() * 8),
+        Some(bits) => parse_prefix_len(bits, network.len()),
+        None => Some(network.len() * 8),
     };
     let Some(bits) = bits else { return false };
-    wanted.len() == have.len()
-        && (0..bits).all(|bit| (wanted[bit / 8] ^ have[bit / 8]) & (0x80 >> (bit % 8)) == 0)
+    network.len() == client_ip.len()
+        && (0..bits).all(|bit| (network[bit / 8] ^ client_ip[bit / 8]) & (0x80 >> (bit % 8)) == 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn list(entries: &[(i32, &str, &str)]) -> Vec<u8> {
+    fn encode_acl(entries: &[(i32, &str, &str)]) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_i32(entries.len() as i32);
         entries
             .iter()
-            .for_each(|(perms, scheme, id)| push(&mut out, *perms, scheme.as_bytes(), id.as_bytes()));
+            .for_each(|(perms, scheme, id)| write_entry(&mut out, *perms, scheme.as_bytes(), id.as_bytes()));
         out
     }
 
-    fn own(ids: &[(Scheme, &str)]) -> OwnIds {
-        let mut own = OwnIds::default();
-        ids.iter().for_each(|(scheme, id)| assert!(own.add(*scheme, id.as_bytes())));
-        own
+    fn id_set(ids: &[(Scheme, &str)]) -> AuthIdSet {
+        let mut set = AuthIdSet::default();
+        ids.iter().for_each(|(scheme, id)| assert!(set.add(*scheme, id.as_bytes())));
+        set
     }
 
-    fn fixed(entries: &[(i32, &str, &str)], ids: &OwnIds) -> Result<Vec<u8>, i32> {
+    fn normalized(entries: &[(i32, &str, &str)], ids: &AuthIdSet) -> Result<Vec<u8>, i32> {
         let mut out = Vec::new();
-        fix_up(Some(&list(entries)), ids.ids(), LEVEL, &mut out).map(|()| out)
+        normalize(Some(&encode_acl(entries)), ids.ids(), SASL_LEVEL, &mut out).map(|()| out)
     }
 
     #[test]
     fn the_open_acl_matches_the_encoding_of_clients() {
-        assert_eq!(list(&[(perm::ALL, "world", "anyone")]), OPEN);
-        assert_eq!(list(&[(perm::READ, "world", "anyone")]), READ_ONLY);
+        assert_eq!(encode_acl(&[(perm::ALL, "world", "anyone")]), OPEN);
+        assert_eq!(encode_acl(&[(perm::READ, "world", "anyone")]), READ_ONLY);
     }
 
     #[test]
-    fn auth_stands_for_the_ids_of_the_connection() {
-        let ids = own(&[(Scheme::Ip, "10.0.0.1"), (Scheme::Digest, "a:1"), (Scheme::Digest, "b:2")]);
-        assert_eq!(fixed(&[(3, "auth", "x")], &ids), Ok(list(&[(3, "digest", "a:1"), (3, "digest", "b:2")])));
-        assert_eq!(fixed(&[(3, "auth", "")], &own(&[(Scheme::Ip, "10.0.0.1")])), Err(code::INVALID_ACL));
+    fn auth_scheme_expands_to_connection_ids() {
+        let ids = id_set(&[(Scheme::Ip, "10.0.0.1"), (Scheme::Digest, "a:1"), (Scheme::Digest, "b:2")]);
+        assert_eq!(
+            normalized(&[(3, "auth", "x")], &ids),
+            Ok(encode_acl(&[(3, "digest", "a:1"), (3, "digest", "b:2")]))
+        );
+        assert_eq!(
+            normalized(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])),
+            Err(code::INVALID_ACL)
+        );
     }
 
     #[test]
-    fn bad_lists_are_refused_and_repeats_dropped() {
-        let none = own(&[]);
+    fn invalid_acls_are_rejected_and_duplicates_dropped() {
+        let no_ids = id_set(&[]);
         for bad in [
             ("world", "all"),
             ("digest", "nocolon"),
@@ -380,44 +388,51 @@ mod tests {
             ("sasl", "a@b@c"),
             ("sasl", "a/b/c@d"),
         ] {
-            assert_eq!(fixed(&[(1, bad.0, bad.1)], &none), Err(code::INVALID_ACL), "{bad:?}");
+            assert_eq!(normalized(&[(1, bad.0, bad.1)], &no_ids), Err(code::INVALID_ACL), "{bad:?}");
         }
-        assert_eq!(fixed(&[], &none), Err(code::INVALID_ACL));
-        assert_eq!(fix_up(None, none.ids(), 0, &mut Vec::new()), Err(code::INVALID_ACL));
-        let twice = [(31, "world", "anyone"), (31, "world", "anyone")];
-        assert_eq!(fixed(&twice, &none).unwrap(), OPEN);
+        assert_eq!(normalized(&[], &no_ids), Err(code::INVALID_ACL));
+        assert_eq!(normalize(None, no_ids.ids(), 0, &mut Vec::new()), Err(code::INVALID_ACL));
+        let duplicated = [(31, "world", "anyone"), (31, "world", "anyone")];
+        assert_eq!(normalized(&duplicated, &no_ids).unwrap(), OPEN);
     }
 
     #[test]
     fn sasl_acls_require_their_feature_level() {
-        let (bob, none) = (list(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), own(&[]));
-        let fix = |level| fix_up(Some(&bob), none.ids(), level, &mut Vec::new());
-        assert_eq!((fix(LEVEL - 1), fix(LEVEL)), (Err(code::INVALID_ACL), Ok(())));
-        assert!(allows(&bob, perm::READ, own(&[(Scheme::Sasl, "bob")]).ids()));
-        assert!(!allows(&bob, perm::READ, own(&[(Scheme::Sasl, "eve")]).ids()));
-        assert!(allows(&bob, perm::READ, own(&[(Scheme::Sasl, "super")]).ids()));
-        assert!(!allows(&list(&[(1, "digest", "a:b")]), perm::READ, own(&[(Scheme::Sasl, "super")]).ids()));
+        let (bob, no_ids) = (encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), id_set(&[]));
+        let normalize_at = |level| normalize(Some(&bob), no_ids.ids(), level, &mut Vec::new());
+        assert_eq!(
+            (normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)),
+            (Err(code::INVALID_ACL), Ok(()))
+        );
+        assert!(allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));
+        assert!(!allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "eve")]).ids()));
+        assert!(allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
+        assert!(!allows(
+            &encode_acl(&[(1, "digest", "a:b")]),
+            perm::READ,
+            id_set(&[(Scheme::Sasl, "super")]).ids()
+        ));
     }
 
     #[test]
-    fn permissions() {
-        let nobody = own(&[(Scheme::Ip, "10.1.2.3")]);
-        assert!(allows(OPEN, perm::ADMIN, nobody.ids()));
-        assert!(allows(READ_ONLY, perm::READ | perm::ADMIN, nobody.ids()));
-        assert!(!allows(READ_ONLY, perm::WRITE, nobody.ids()));
-        let net = list(&[(perm::WRITE, "ip", "10.1.0.0/16")]);
-        assert!(allows(&net, perm::WRITE, nobody.ids()));
-        assert!(!allows(&net, perm::WRITE, own(&[(Scheme::Ip, "10.2.0.1")]).ids()));
-        let digest = list(&[(perm::ALL, "digest", "u:h")]);
-        assert!(allows(&digest, perm::READ, own(&[(Scheme::Digest, "u:h")]).ids()));
-        assert!(!allows(&digest, perm::READ, own(&[(Scheme::Sasl, "u:h")]).ids()));
-        assert!(allows(&digest, perm::READ, own(&[(Scheme::Super, "")]).ids()));
+    fn acl_grants_only_matching_permissions() {
+        let anonymous = id_set(&[(Scheme::Ip, "10.1.2.3")]);
+        assert!(allows(OPEN, perm::ADMIN, anonymous.ids()));
+        assert!(allows(READ_ONLY, perm::READ | perm::ADMIN, anonymous.ids()));
+        assert!(!allows(READ_ONLY, perm::WRITE, anonymous.ids()));
+        let net = encode_acl(&[(perm::WRITE, "ip", "10.1.0.0/16")]);
+        assert!(allows(&net, perm::WRITE, anonymous.ids()));
+        assert!(!allows(&net, perm::WRITE, id_set(&[(Scheme::Ip, "10.2.0.1")]).ids()));
+        let digest = encode_acl(&[(perm::ALL, "digest", "u:h")]);
+        assert!(allows(&digest, perm::READ, id_set(&[(Scheme::Digest, "u:h")]).ids()));
+        assert!(!allows(&digest, perm::READ, id_set(&[(Scheme::Sasl, "u:h")]).ids()));
+        assert!(allows(&digest, perm::READ, id_set(&[(Scheme::Super, "")]).ids()));
     }
 
     #[test]
     fn hashes_are_masked() {
         let mut out = Vec::new();
-        write_masked(&list(&[(1, "digest", "u:hash"), (2, "ip", "1.2.3.4")]), &mut out);
-        assert_eq!(out, list(&[(1, "digest", "u:x"), (2, "ip", "1.2.3.4")]));
+        write_masked(&encode_acl(&[(1, "digest", "u:hash"), (2, "ip", "1.2.3.4")]), &mut out);
+        assert_eq!(out, encode_acl(&[(1, "digest", "u:x"), (2, "ip", "1.2.3.4")]));
     }
 }

@@ -4,115 +4,124 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::{Nanos, Origin};
 use quorate_state::{Command, Envelope};
 
-use super::acl::{self, Ids, perm};
-use super::changes::{Change as Event, Lists};
-use super::jute::{Malformed, Reader, Stat, Write};
-use super::keeper::{self, Pruning};
-use super::node::{Head, Kind};
-use super::ops::{Change, SetAcl, SetData, Versioned, code, kind, op, op_of};
-use super::run::{Run, Task};
+use super::acl::{self, AuthIds, perm};
+use super::changes::{AclOffsets, Change as Event};
+use super::execution::{Execution, Task};
+use super::jute::{DecodeError, Reader, Stat, Write};
+use super::keeper::{self, SubtreeDeletion};
+use super::node::{NodeKind, NodeMeta};
+use super::ops::{Change, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of};
 use super::session::Session;
 use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota, work};
-use crate::{Effects, Flow, Stamp};
+use crate::{ApplyContext, Effects, Progress};
 
-/// Scanning this many bytes of an ACL counts as one record's work. An `ip` entry has about twenty bytes.
+/// Scanning this many bytes of an ACL costs one visit. An `ip` entry has about 20 bytes.
 pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
 
 /// The key of the secret for session passwords in `table::META`.
-const SECRET: &[u8; 6] = b"secret";
+const SECRET_KEY: &[u8; 6] = b"secret";
 
 /// Buffers that keep their capacity from command to command.
 #[derive(Default)]
 pub struct Scratch {
     /// Keys of nodes that will be looked up next.
-    pub ahead: Vec<Vec<u8>>,
+    pub prefetch_keys: Vec<Vec<u8>>,
     pub path: Vec<u8>,
-    pub list: Vec<u8>,
+    pub acl: Vec<u8>,
     /// The long ACLs already written to the command's changes.
-    pub lists: Lists,
+    pub acl_offsets: AclOffsets,
 }
 
 /// The caller and the time of a command.
 #[derive(Clone, Copy)]
-pub struct Request<'a> {
-    pub ids: Ids<'a>,
+pub struct RequestContext<'a> {
+    pub ids: AuthIds<'a>,
     pub session: u64,
     pub zxid: u64,
     pub wall_ms: u64,
     pub ticks: Nanos,
-    /// The feature level in force.
+    /// The current feature level.
     pub level: u16,
 }
 
 /// The result of a successful operation.
-pub enum Done {
+pub enum OpResult {
     /// The new znode's path is in `Scratch::path`.
     Created {
         stat: Stat,
     },
     Stat(Stat),
-    Nothing,
+    Empty,
 }
 
-pub type Outcome = Result<Done, i32>;
+pub type Outcome = Result<OpResult, i32>;
 
-impl<'a> Request<'a> {
+impl<'a> RequestContext<'a> {
     /// Splits a client's command into its context and its request record.
-    pub fn of(at: &Stamp, command: &Command<'a>, zxid: u64) -> Option<(Request<'a>, &'a [u8])> {
-        let (ids, record) = Ids::take(command.payload)?;
+    pub fn parse(
+        ctx: &ApplyContext,
+        command: &Command<'a>,
+        zxid: u64,
+    ) -> Option<(RequestContext<'a>, &'a [u8])> {
+        let (ids, record) = AuthIds::take(command.payload)?;
         let session = command.envelope.session;
-        Some((Request { ids, session, zxid, wall_ms: at.wall_ms, ticks: at.ticks, level: at.level }, record))
+        Some((
+            RequestContext { ids, session, zxid, wall_ms: ctx.wall_ms, ticks: ctx.ticks, level: ctx.level },
+            record,
+        ))
     }
 }
 
 impl Tree {
-    pub fn execute(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
+    pub fn execute(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
         self.store.begin_turn();
-        let mut run = match self.run.take() {
-            Some(run) => run,
-            None => self.start(at, command, effects),
+        let mut execution = match self.execution.take() {
+            Some(execution) => execution,
+            None => self.start(ctx, command, effects),
         };
-        if !self.go_on(at, command, &mut run.task, effects) {
-            self.run = Some(run);
-            return Flow::Again;
+        if !self.run_task(ctx, command, &mut execution.task, effects) {
+            self.execution = Some(execution);
+            return Progress::Pending;
         }
-        let Run { reply, changes, counted, .. } = run;
-        if !effects.is_wanted() {
-            effects.reply.truncate(reply);
+        let Execution { reply_offset, changes_offset, has_zxid, .. } = execution;
+        if !effects.needs_reply() {
+            effects.reply.truncate(reply_offset);
         }
-        match counted && effects.changes.len() > changes + 8 {
-            true => effects.changes[changes..changes + 8].copy_from_slice(&self.zxid.to_be_bytes()),
-            false if effects.changes.len() == changes + 8 => effects.changes.truncate(changes),
+        match has_zxid && effects.changes.len() > changes_offset + 8 {
+            true => {
+                effects.changes[changes_offset..changes_offset + 8].copy_from_slice(&self.zxid.to_be_bytes())
+            }
+            false if effects.changes.len() == changes_offset + 8 => effects.changes.truncate(changes_offset),
             false => {}
         }
-        Flow::Done
+        Progress::Done
     }
 
-    /// Does the quick part of a command, and leaves any lengthy work as the run's task.
-    fn start(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Run {
-        let (reply, changes) = (effects.reply.len(), effects.changes.len());
-        self.scratch.lists.begin(changes);
+    /// Executes the quick part of a command. Any lengthy work is deferred to the task of the returned `Execution`.
+    fn start(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Execution {
+        let (reply_offset, changes_offset) = (effects.reply.len(), effects.changes.len());
+        self.scratch.acl_offsets.begin(changes_offset);
         effects.changes.extend_from_slice(&[0; 8]);
         let envelope = &command.envelope;
-        let counted = match envelope.kind {
-            kind::ATTACH_SESSION => self.attach_session(at, command, effects),
-            kind::OPEN_SESSION => self.count(|tree| tree.open_session(at, command, effects)),
-            kind::RAISE_SESSION => self.count(|tree| tree.raise_session(at, command, effects)),
-            kind::CLOSE_SESSION => self.count(|tree| {
+        let has_zxid = match envelope.kind {
+            kind::ATTACH_SESSION => self.attach_session(ctx, command, effects),
+            kind::OPEN_SESSION => self.with_next_zxid(|tree| tree.open_session(ctx, command, effects)),
+            kind::UPGRADE_SESSION => self.with_next_zxid(|tree| tree.upgrade_session(ctx, command, effects)),
+            kind::CLOSE_SESSION => self.with_next_zxid(|tree| {
                 tree.end_session(envelope.session);
-                tree.reply(code::OK, effects);
+                tree.write_reply_header(code::OK, effects);
             }),
-            kind::EXPIRE_SESSION => self.count(|tree| {
-                tree.ending = tree.ending.saturating_sub(1);
+            kind::EXPIRE_SESSION => self.with_next_zxid(|tree| {
+                tree.pending_expiries = tree.pending_expiries.saturating_sub(1);
                 if let Ok(id) = command.payload.try_into().map(u64::from_be_bytes)
-                    && tree.has_run_out(id, at.ticks)
+                    && tree.is_session_expired(id, ctx.ticks)
                 {
                     tree.end_session(id);
                 }
             }),
-            kind::REAP => self.count(|tree| tree.reap(at, command.payload, effects)),
-            kind::CONFIG => self.count(|tree| tree.configure(at, command.payload, effects)),
+            kind::REAP => self.with_next_zxid(|tree| tree.reap(ctx, command.payload, effects)),
+            kind::CONFIG => self.with_next_zxid(|tree| tree.apply_config(ctx, command.payload, effects)),
             kind::SETTINGS => {
                 if let &[byte] = command.payload {
                     self.settings = Settings::from_byte(byte);
@@ -127,54 +136,63 @@ impl Tree {
                 self.announce(envelope.origin.node(), command.payload);
                 false
             }
-            _ => self.client_command(at, command, effects),
+            _ => self.apply_client_command(ctx, command, effects),
         };
-        Run { reply, changes, counted, task: std::mem::take(&mut self.task) }
+        Execution { reply_offset, changes_offset, has_zxid, task: std::mem::take(&mut self.task) }
     }
 
-    /// Gives the command the next zxid.
-    fn count(&mut self, run: impl FnOnce(&mut Tree)) -> bool {
+    /// Assigns the next zxid and runs `action`. Always returns true, meaning that the command took a zxid.
+    fn with_next_zxid(&mut self, action: impl FnOnce(&mut Tree)) -> bool {
         self.zxid += 1;
-        run(self);
+        action(self);
         true
     }
 
     /// Writes a reply header with the current zxid and an error code.
-    fn reply(&self, err: i32, effects: &mut Effects) {
+    fn write_reply_header(&self, err: i32, effects: &mut Effects) {
         effects.reply.put_i64(self.zxid as i64);
         effects.reply.put_i32(err);
     }
 
-    fn client_command(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> bool {
+    fn apply_client_command(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> bool {
         let envelope = &command.envelope;
-        let parsed =
-            Request::of(at, command, self.zxid + 1).ok_or(Malformed::Short).and_then(|(request, record)| {
-                let change = match op_of(envelope.kind) {
+        let parsed = RequestContext::parse(ctx, command, self.zxid + 1)
+            .ok_or(DecodeError::Truncated)
+            .and_then(|(request, record)| {
+                let change = match opcode_of(envelope.kind) {
                     op::MULTI | op::RECONFIG => None,
-                    code => {
-                        Some(Change::read(code, &mut Reader::new(record))?.ok_or(Malformed::Multi(code))?)
-                    }
+                    opcode => Some(
+                        Change::read(opcode, &mut Reader::new(record))?
+                            .ok_or(DecodeError::BadMultiOp(opcode))?,
+                    ),
                 };
                 Ok((request, record, change))
             });
         let Ok((request, record, change)) = parsed else {
             // The door rejects malformed records. If one gets here anyway, it changes nothing and takes no zxid.
-            self.reply(code::MARSHALLING_ERROR, effects);
+            self.write_reply_header(code::MARSHALLING_ERROR, effects);
             return false;
         };
         self.zxid += 1;
-        if let Err(err) = self.may_write(envelope) {
-            self.reply(err, effects);
+        if let Err(err) = self.check_session(envelope) {
+            self.write_reply_header(err, effects);
             return true;
         }
         match change {
-            // The door submits `reconfig` as a command only if it is disabled.
-            None if i32::from(envelope.kind) == op::RECONFIG => self.reply(code::RECONFIG_DISABLED, effects),
-            None => self.multi(record, effects),
+            // The door submits `reconfig` as a command only if reconfiguration is disabled.
+            None if i32::from(envelope.kind) == op::RECONFIG => {
+                self.write_reply_header(code::RECONFIG_DISABLED, effects)
+            }
+            None => self.start_multi(record, effects),
             Some(change) => {
-                let mut pruning = Pruning::default();
-                if !self.change_alone(&request, op_of(envelope.kind), &change, &mut pruning, effects) {
-                    self.task = Task::Prune(pruning);
+                let mut deletion = SubtreeDeletion::default();
+                if !self.apply_single(&request, opcode_of(envelope.kind), &change, &mut deletion, effects) {
+                    self.task = Task::DeleteSubtree(deletion);
                 }
             }
         }
@@ -183,26 +201,26 @@ impl Tree {
 
     /// Applies a change that is not part of a multi, and writes its reply. Returns false if it needs another turn.
     #[inline]
-    pub(super) fn change_alone(
+    pub(super) fn apply_single(
         &mut self,
-        request: &Request<'_>,
-        code: i32,
+        request: &RequestContext<'_>,
+        opcode: i32,
         change: &Change<'_>,
-        pruning: &mut Pruning,
+        deletion: &mut SubtreeDeletion,
         effects: &mut Effects,
     ) -> bool {
-        match self.change(request, change, pruning, &mut effects.changes) {
+        match self.apply_write(request, change, deletion, &mut effects.changes) {
             None => return false,
             // Only the client's own node needs the reply.
-            Some(Ok(_)) if !effects.is_wanted() => {}
-            Some(Ok(done)) => {
-                self.reply(code::OK, effects);
-                self.write_done(code, &done, &mut effects.reply);
+            Some(Ok(_)) if !effects.needs_reply() => {}
+            Some(Ok(result)) => {
+                self.write_reply_header(code::OK, effects);
+                self.write_result(opcode, &result, &mut effects.reply);
             }
             Some(Err(err)) => {
-                self.reply(err, effects);
+                self.write_reply_header(err, effects);
                 if err == code::NO_AUTH {
-                    acl::note(change.path().unwrap_or_default(), &mut effects.reply);
+                    acl::append_denied_path(change.path().unwrap_or_default(), &mut effects.reply);
                 }
             }
         }
@@ -210,16 +228,19 @@ impl Tree {
     }
 
     /// Rejects a command for lack of disk space. Like every other write, it takes a zxid.
-    pub(super) fn refuse_client(&mut self, envelope: &Envelope, effects: &mut Effects) {
+    pub(super) fn reject_client_command(&mut self, envelope: &Envelope, effects: &mut Effects) {
         self.zxid += 1;
-        if effects.is_wanted() {
-            self.reply(self.may_write(envelope).err().unwrap_or(code::SYSTEM_ERROR), effects);
+        if effects.needs_reply() {
+            self.write_reply_header(
+                self.check_session(envelope).err().unwrap_or(code::SYSTEM_ERROR),
+                effects,
+            );
         }
     }
 
     /// Checks that the session exists and belongs to the edge that sent the command. Local sessions have id 0 and always pass.
-    fn may_write(&self, envelope: &Envelope) -> Result<(), i32> {
-        match self.sessions.find(envelope.session) {
+    fn check_session(&self, envelope: &Envelope) -> Result<(), i32> {
+        match self.sessions.get(envelope.session) {
             _ if planted::is(Bug::WriteAfterMove) || envelope.session == 0 => Ok(()),
             None => Err(code::SESSION_EXPIRED),
             Some(session) if session.owner != envelope.origin => Err(code::SESSION_MOVED),
@@ -228,26 +249,26 @@ impl Tree {
     }
 
     /// Writes the body of a successful reply to the operation `code`.
-    pub fn write_done(&self, code: i32, done: &Done, out: &mut Vec<u8>) {
-        match done {
-            Done::Created { stat } => {
+    pub fn write_result(&self, opcode: i32, result: &OpResult, out: &mut Vec<u8>) {
+        match result {
+            OpResult::Created { stat } => {
                 out.put_bytes(&self.scratch.path);
-                if !matches!(code, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
+                if !matches!(opcode, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
                     stat.write(out);
                 }
             }
-            Done::Stat(stat) => stat.write(out),
-            Done::Nothing => {}
+            OpResult::Stat(stat) => stat.write(out),
+            OpResult::Empty => {}
         }
     }
 
     /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged. Only the deletion of a subtree may
-    /// return `None`: call it again in the next turn, with the same `pruning`.
-    pub fn change(
+    /// return `None`: call it again in the next turn, with the same `deletion`.
+    pub fn apply_write(
         &mut self,
-        request: &Request<'_>,
+        request: &RequestContext<'_>,
         change: &Change<'_>,
-        pruning: &mut Pruning,
+        deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Option<Outcome> {
         Some(match change {
@@ -256,235 +277,247 @@ impl Tree {
             Change::SetData(set) => self.set_data(request, set, events),
             Change::SetAcl(set) => self.set_acl(request, set),
             Change::Check(check) => self.check(request, check),
-            Change::CheckAbsent(check) => keeper::absent(self.check(request, check)).map(|()| Done::Nothing),
+            Change::CheckAbsent(check) => {
+                keeper::check_not_exists_result(self.check(request, check)).map(|()| OpResult::Empty)
+            }
             Change::CheckStat(check, stat) => self.check_stat(request, check, stat),
             Change::TryDelete(delete) => {
-                keeper::tried(self.delete(request, delete, events)).map(|()| Done::Nothing)
+                keeper::try_remove_result(self.delete(request, delete, events)).map(|()| OpResult::Empty)
             }
             Change::DeleteTree(path, limit) => {
-                let outcome =
-                    self.prune(request, path.unwrap_or_default(), *limit, pruning, events).transpose()?;
-                *pruning = Pruning::default();
+                let outcome = self
+                    .delete_subtree(request, path.unwrap_or_default(), *limit, deletion, events)
+                    .transpose()?;
+                *deletion = SubtreeDeletion::default();
                 outcome
             }
         })
     }
 
-    pub fn allow(&self, list: u32, perms: i32, ids: Ids<'_>) -> Result<(), i32> {
-        if list == OPEN_ACL {
+    pub fn check_acl(&self, acl: u32, perms: i32, ids: AuthIds<'_>) -> Result<(), i32> {
+        if acl == OPEN_ACL {
             return Ok(());
         }
-        let list = self.store.acl_list(list);
-        self.store.spend(list.len() / ACL_BYTES_PER_VISIT);
-        self.store.work.add(work::of_parsing(list));
-        match acl::allows(list, perms, ids) {
+        let acl = self.store.acl(acl);
+        self.store.spend(acl.len() / ACL_BYTES_PER_VISIT);
+        self.store.work.add(work::parse_cost(acl));
+        match acl::allows(acl, perms, ids) {
             true => Ok(()),
             false => Err(code::NO_AUTH),
         }
     }
 
     /// The metadata of the znode at `path`, or `NO_NODE`.
-    pub fn head(&self, path: &[u8]) -> Result<Head, i32> {
-        self.store.node(path).map(|node| node.head()).ok_or(code::NO_NODE)
+    pub fn node_meta(&self, path: &[u8]) -> Result<NodeMeta, i32> {
+        self.store.node(path).map(|node| node.meta()).ok_or(code::NO_NODE)
     }
 
     /// Runs the checks of a delete up to that of its permission. Returns the path and the parent.
     #[inline]
-    pub(super) fn may_delete<'a>(
+    pub(super) fn check_delete<'a>(
         &self,
-        request: &Request<'_>,
-        delete: &Versioned<'a>,
-    ) -> Result<(&'a [u8], Head), i32> {
+        request: &RequestContext<'_>,
+        delete: &VersionedPath<'a>,
+    ) -> Result<(&'a [u8], NodeMeta), i32> {
         let path = delete.path.ok_or(code::MARSHALLING_ERROR)?;
-        if !path.contains(&b'/') || path.contains(&0) || paths::is_special(path) {
+        if !path.contains(&b'/') || path.contains(&0) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        let parent = self.head(paths::split(path).0)?;
-        self.allow(parent.acl, perm::DELETE, request.ids)?;
+        let parent = self.node_meta(paths::split(path).0)?;
+        self.check_acl(parent.acl, perm::DELETE, request.ids)?;
         Ok((path, parent))
     }
 
-    fn delete(&mut self, request: &Request<'_>, delete: &Versioned<'_>, events: &mut Vec<u8>) -> Outcome {
-        let (path, parent) = self.may_delete(request, delete)?;
-        let node = self.head(path)?;
+    fn delete(
+        &mut self,
+        request: &RequestContext<'_>,
+        delete: &VersionedPath<'_>,
+        events: &mut Vec<u8>,
+    ) -> Outcome {
+        let (path, parent) = self.check_delete(request, delete)?;
+        let node = self.node_meta(path)?;
         expect_version(node.version, delete.version)?;
         if node.children > 0 {
             return Err(code::NOT_EMPTY);
         }
         self.unlink(path, &node, parent, request.zxid, events);
-        Ok(Done::Nothing)
+        Ok(OpResult::Empty)
     }
 
     /// Removes a childless znode and records the event.
     pub(super) fn unlink(
         &mut self,
         path: &[u8],
-        node: &Head,
-        mut parent: Head,
+        node: &NodeMeta,
+        mut parent: NodeMeta,
         zxid: u64,
         events: &mut Vec<u8>,
     ) {
-        let (list, parent_list) = (self.store.acl_list(node.acl), self.store.acl_list(parent.acl));
-        Event::Deleted { path, list, parent_list }.write(&mut self.scratch.lists, events);
-        let held = self.store.node(path).and_then(|node| node.data()).map_or(0, <[u8]>::len);
+        let (acl, parent_acl) = (self.store.acl(node.acl), self.store.acl(parent.acl));
+        Event::Deleted { path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
+        let data_len = self.store.node(path).and_then(|node| node.data()).map_or(0, <[u8]>::len);
         self.store.remove(path);
         parent.children -= 1;
         parent.pzxid = parent.pzxid.max(zxid);
-        self.store.put_head(paths::split(path).0, &parent);
-        quota::account(&mut self.store, path, -(held as i64), -1);
+        self.store.put_meta(paths::split(path).0, &parent);
+        quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
     }
 
-    fn set_data(&mut self, request: &Request<'_>, set: &SetData<'_>, events: &mut Vec<u8>) -> Outcome {
+    fn set_data(&mut self, request: &RequestContext<'_>, set: &SetData<'_>, events: &mut Vec<u8>) -> Outcome {
         let path = set.path.unwrap_or_default();
         if !paths::is_valid(path) {
             return Err(code::BAD_ARGUMENTS);
         }
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
-        let (mut head, held) = (node.head(), node.data().map_or(0, <[u8]>::len) as i64);
-        self.allow(head.acl, perm::WRITE, request.ids)?;
-        let more = set.data.map_or(0, <[u8]>::len) as i64 - held;
+        let (mut meta, data_len) = (node.meta(), node.data().map_or(0, <[u8]>::len) as i64);
+        self.check_acl(meta.acl, perm::WRITE, request.ids)?;
+        let size_delta = set.data.map_or(0, <[u8]>::len) as i64 - data_len;
         if self.settings.enforce_quota {
-            quota::check(&self.store, path, more, 0)?;
+            quota::check(&self.store, path, size_delta, 0)?;
         }
-        expect_version(head.version, set.version)?;
-        head.version = head.version.wrapping_add(1);
-        head.mzxid = request.zxid;
-        head.mtime = request.wall_ms;
-        if let Kind::Ttl { written, .. } = &mut head.kind {
-            *written = request.ticks;
+        expect_version(meta.version, set.version)?;
+        meta.version = meta.version.wrapping_add(1);
+        meta.mzxid = request.zxid;
+        meta.mtime = request.wall_ms;
+        if let NodeKind::Ttl { written_at, .. } = &mut meta.kind {
+            *written_at = request.ticks;
         }
-        self.store.replace(path, &head, set.data);
-        quota::account(&mut self.store, path, more, 0);
-        Event::Data { path, list: self.store.acl_list(head.acl) }.write(&mut self.scratch.lists, events);
-        Ok(Done::Stat(head.stat(set.data)))
+        self.store.replace(path, &meta, set.data);
+        quota::update_usage(&mut self.store, path, size_delta, 0);
+        Event::DataChanged { path, acl: self.store.acl(meta.acl) }
+            .write(&mut self.scratch.acl_offsets, events);
+        Ok(OpResult::Stat(meta.stat(set.data)))
     }
 
-    fn set_acl(&mut self, request: &Request<'_>, set: &SetAcl<'_>) -> Outcome {
+    fn set_acl(&mut self, request: &RequestContext<'_>, set: &SetAcl<'_>) -> Outcome {
         let path = set.path.unwrap_or_default();
         if !paths::is_valid(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        acl::fix_up(set.acl, request.ids, request.level, &mut self.scratch.list)?;
-        let mut head = self.head(path)?;
-        self.allow(head.acl, perm::ADMIN, request.ids)?;
-        expect_version(head.aversion, set.version)?;
-        head.aversion = head.aversion.wrapping_add(1);
-        head.acl = self.store.acl_number(&self.scratch.list);
+        acl::normalize(set.acl, request.ids, request.level, &mut self.scratch.acl)?;
+        let mut meta = self.node_meta(path)?;
+        self.check_acl(meta.acl, perm::ADMIN, request.ids)?;
+        expect_version(meta.aversion, set.version)?;
+        meta.aversion = meta.aversion.wrapping_add(1);
+        meta.acl = self.store.intern_acl(&self.scratch.acl);
         let data = self.store.node(path).and_then(|node| node.data()).map(<[u8]>::to_vec);
-        self.store.put(path, &head, data.as_deref());
-        Ok(Done::Stat(head.stat(data.as_deref())))
+        self.store.put(path, &meta, data.as_deref());
+        Ok(OpResult::Stat(meta.stat(data.as_deref())))
     }
 
-    pub(super) fn check(&self, request: &Request<'_>, check: &Versioned<'_>) -> Outcome {
+    pub(super) fn check(&self, request: &RequestContext<'_>, check: &VersionedPath<'_>) -> Outcome {
         let path = check.path.unwrap_or_default();
         self.store.spend(1);
         if !paths::is_valid(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        let head = self.head(path)?;
-        self.allow(head.acl, perm::READ, request.ids)?;
-        expect_version(head.version, check.version)?;
-        Ok(Done::Nothing)
+        let meta = self.node_meta(path)?;
+        self.check_acl(meta.acl, perm::READ, request.ids)?;
+        expect_version(meta.version, check.version)?;
+        Ok(OpResult::Empty)
     }
 
     /// The secret for session passwords. It is empty until a door has proposed one.
     pub(super) fn secret(&self) -> &[u8] {
-        self.store.tables[table::META].get(SECRET).unwrap_or_default()
+        self.store.tables[table::META].get(SECRET_KEY).unwrap_or_default()
     }
 
     fn set_secret(&mut self, proposed: &[u8], effects: &mut Effects) {
         if proposed.len() != 32 {
-            return self.reply(code::MARSHALLING_ERROR, effects);
+            return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         }
         if self.secret().is_empty() {
-            self.store.tables[table::META].put(SECRET, proposed);
+            self.store.tables[table::META].put(SECRET_KEY, proposed);
         }
-        self.reply(code::OK, effects);
+        self.write_reply_header(code::OK, effects);
         effects.reply.extend_from_slice(self.secret());
     }
 
-    fn open_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) {
-        let Some(session) = Session::requested(command.payload, command.envelope.origin, at.ticks) else {
-            return self.reply(code::MARSHALLING_ERROR, effects);
+    fn open_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
+        let Some(session) = Session::from_request(command.payload, command.envelope.origin, ctx.ticks) else {
+            return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
-        let id = self.sessions.next_id(session.owner, at.wall_ms);
+        let id = self.sessions.next_id(session.owner, ctx.wall_ms);
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
-        self.reply(code::OK, effects);
+        self.write_reply_header(code::OK, effects);
         effects.reply.put_i64(id as i64);
         effects.reply.put_i32(session.timeout_ms as i32);
     }
 
-    fn raise_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) {
+    fn upgrade_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
         let id = command.envelope.session;
-        let session = Session::requested(command.payload, command.envelope.origin, at.ticks);
-        let (Some(session), None) = (session, self.sessions.find(id)) else {
-            return self.reply(code::SESSION_EXPIRED, effects);
+        let session = Session::from_request(command.payload, command.envelope.origin, ctx.ticks);
+        let (Some(session), None) = (session, self.sessions.get(id)) else {
+            return self.write_reply_header(code::SESSION_EXPIRED, effects);
         };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
-        self.reply(code::OK, effects);
+        self.write_reply_header(code::OK, effects);
     }
 
     /// Moves a session to the command's edge. This changes no znode and takes no zxid.
-    fn attach_session(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> bool {
+    fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> bool {
         let mut reader = Reader::new(command.payload);
         let owner = command.envelope.origin;
-        let (Ok(id), Some(session)) = (reader.i64(), Session::requested(reader.rest(), owner, at.ticks))
+        let (Ok(id), Some(session)) = (reader.i64(), Session::from_request(reader.rest(), owner, ctx.ticks))
         else {
-            self.reply(code::MARSHALLING_ERROR, effects);
+            self.write_reply_header(code::MARSHALLING_ERROR, effects);
             return false;
         };
-        let Some(before) = self.sessions.find(id as u64) else {
-            self.reply(code::SESSION_EXPIRED, effects);
+        let Some(existing) = self.sessions.get(id as u64) else {
+            self.write_reply_header(code::SESSION_EXPIRED, effects);
             return false;
         };
         // The door has verified the password, but only the realm knows which kind of password this session needs.
-        if before.has_secret != session.has_secret {
-            self.reply(code::AUTH_FAILED, effects);
+        if existing.has_secret != session.has_secret {
+            self.write_reply_header(code::AUTH_FAILED, effects);
             return false;
         }
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id as u64, session);
-        if before.owner != owner {
-            let moved = Event::Moved { session: id as u64, origin: owner.0 };
-            moved.write(&mut self.scratch.lists, &mut effects.changes);
+        if existing.owner != owner {
+            let moved = Event::SessionMoved { session: id as u64, origin: owner.0 };
+            moved.write(&mut self.scratch.acl_offsets, &mut effects.changes);
         }
-        self.reply(code::OK, effects);
+        self.write_reply_header(code::OK, effects);
         effects.reply.put_i64(id);
         effects.reply.put_i32(session.timeout_ms as i32);
         false
     }
 
     /// Whether a proposed expiry still applies. A handshake committed since the proposal restarts the session's timeout.
-    fn has_run_out(&self, id: u64, ticks: Nanos) -> bool {
-        let may_end = |session: Session| session.may_end(ticks);
-        planted::is(Bug::ExpireReturned) || self.sessions.find(id).is_some_and(may_end)
+    fn is_session_expired(&self, id: u64, ticks: Nanos) -> bool {
+        let can_expire = |session: Session| session.can_expire(ticks);
+        planted::is(Bug::ExpireReturned) || self.sessions.get(id).is_some_and(can_expire)
     }
 
     /// Whether a container or TTL znode is due for removal at this cluster time.
-    pub fn is_due(&self, path: &[u8], ticks: Nanos) -> bool {
-        let Ok(head) = self.head(path) else { return false };
-        head.children == 0
-            && match head.kind {
-                Kind::Container => head.created > 0,
-                Kind::Ttl { ms, written } => ticks.since(written) > Nanos(ms.saturating_mul(1_000_000)),
-                Kind::Plain | Kind::Ephemeral { .. } => false,
+    pub fn is_reapable(&self, path: &[u8], ticks: Nanos) -> bool {
+        let Ok(meta) = self.node_meta(path) else { return false };
+        meta.children == 0
+            && match meta.kind {
+                NodeKind::Container => meta.children_created > 0,
+                NodeKind::Ttl { ttl_ms, written_at } => {
+                    ticks.since(written_at) > Nanos(ttl_ms.saturating_mul(1_000_000))
+                }
+                NodeKind::Persistent | NodeKind::Ephemeral { .. } => false,
             }
     }
 
-    fn reap(&mut self, at: &Stamp, path: &[u8], effects: &mut Effects) {
+    fn reap(&mut self, ctx: &ApplyContext, path: &[u8], effects: &mut Effects) {
         // Check again, because the znode may have gained a child or been written since the proposal.
-        let is_idle = |head: Head| head.children == 0 && matches!(head.kind, Kind::Ttl { .. });
-        let reaps_written = planted::is(Bug::ReapWritten) && self.head(path).is_ok_and(is_idle);
-        if !self.is_due(path, at.ticks) && !reaps_written {
+        let is_idle = |meta: NodeMeta| meta.children == 0 && matches!(meta.kind, NodeKind::Ttl { .. });
+        let reaps_written = planted::is(Bug::ReapWritten) && self.node_meta(path).is_ok_and(is_idle);
+        if !self.is_reapable(path, ctx.ticks) && !reaps_written {
             return;
         }
-        let node = self.head(path).expect("a due node exists");
-        let parent = self.head(paths::split(path).0).expect("a node has a parent");
+        let node = self.node_meta(path).expect("a due node exists");
+        let parent = self.node_meta(paths::split(path).0).expect("a node has a parent");
         self.unlink(path, &node, parent, self.zxid, &mut effects.changes);
     }
 
     /// Adds an imported session. No edge owns it until its client reconnects.
     pub fn import_session(&mut self, id: u64, timeout_ms: u32) {
-        let session = Session { timeout_ms, owner: Origin::default(), since: Nanos(0), has_secret: false };
+        let session =
+            Session { timeout_ms, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
     }
 }

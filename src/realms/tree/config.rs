@@ -8,14 +8,14 @@ use quorate_base::NodeId;
 use super::Tree;
 use super::changes::Change as Event;
 use super::store::table;
-use crate::{Effects, Member, Stamp};
+use crate::{ApplyContext, Effects, Member};
 
 pub const PATH: &[u8] = b"/zookeeper/config";
 
 /// The maximum length of an announced address.
 const ADDRESS_MAX: usize = 255;
 
-fn key(node: NodeId) -> [u8; 7] {
+fn address_key(node: NodeId) -> [u8; 7] {
     [b'c', b'l', b'i', b'e', b'n', b't', node.0]
 }
 
@@ -32,57 +32,57 @@ impl Tree {
     pub(super) fn announce(&mut self, node: NodeId, address: &[u8]) {
         let meta = &mut self.store.tables[table::META];
         if address.is_empty() {
-            meta.remove(&key(node));
+            meta.remove(&address_key(node));
         } else if address.len() <= ADDRESS_MAX && address.is_ascii() {
-            meta.put(&key(node), address);
+            meta.put(&address_key(node), address);
         }
         self.config_stale = true;
     }
 
     /// Leader only: the text to propose, if the znode is outdated.
-    pub(super) fn config_due(&self) -> Option<Vec<u8>> {
-        if !self.leading || self.members.len() < 2 {
+    pub(super) fn pending_config(&self) -> Option<Vec<u8>> {
+        if !self.is_leader || self.members.len() < 2 {
             return None;
         }
-        let wanted = self.config_wanted();
-        (!self.shows(&wanted)).then_some(wanted)
+        let expected = self.render_config();
+        (!self.is_config_current(&expected)).then_some(expected)
     }
 
-    fn shows(&self, text: &[u8]) -> bool {
-        let shown = self.store.node(PATH).and_then(|node| node.data()).unwrap_or_default();
-        shown.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
+    fn is_config_current(&self, text: &[u8]) -> bool {
+        let current = self.store.node(PATH).and_then(|node| node.data()).unwrap_or_default();
+        current.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
     }
 
     /// Writes `server.ID=HOST:PEER:PEER+1000:ROLE[;CLIENTS]` for every member. quorate has only one peer port, but the Java
     /// client rejects a line whose quorum and election ports are equal.
-    fn config_wanted(&self) -> Vec<u8> {
+    fn render_config(&self) -> Vec<u8> {
         let mut text = Vec::new();
-        for Member { node, votes, address } in &self.members {
+        for Member { node, is_voter, address } in &self.members {
             let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok()).unwrap_or(0);
             let port = port.checked_add(1000).unwrap_or(port.wrapping_sub(1000));
-            let role = if *votes { "participant" } else { "observer" };
+            let role = if *is_voter { "participant" } else { "observer" };
             text.extend_from_slice(format!("server.{}={address}:{port}:{role}", node.0).as_bytes());
-            if let Some(clients) = self.store.tables[table::META].get(&key(*node)) {
+            if let Some(client_address) = self.store.tables[table::META].get(&address_key(*node)) {
                 text.push(b';');
-                text.extend_from_slice(clients);
+                text.extend_from_slice(client_address);
             }
             text.push(b'\n');
         }
         text
     }
 
-    pub(super) fn configure(&mut self, at: &Stamp, text: &[u8], effects: &mut Effects) {
-        if self.shows(text) {
+    pub(super) fn apply_config(&mut self, ctx: &ApplyContext, text: &[u8], effects: &mut Effects) {
+        if self.is_config_current(text) {
             return; // A leader change can duplicate the proposal.
         }
-        let mut head = self.head(PATH).expect("the configuration has its node");
-        head.version = -1;
-        head.mzxid = self.zxid;
-        head.mtime = at.wall_ms;
+        let mut meta = self.node_meta(PATH).expect("the configuration has its node");
+        meta.version = -1;
+        meta.mzxid = self.zxid;
+        meta.mtime = ctx.wall_ms;
         let text = [text, format!("version={:x}", self.zxid).as_bytes()].concat();
-        self.store.put(PATH, &head, Some(&text));
-        let change = Event::Data { path: PATH, list: self.store.acl_list(head.acl) };
-        change.write(&mut self.scratch.lists, &mut effects.changes);
+        self.store.put(PATH, &meta, Some(&text));
+        let change = Event::DataChanged { path: PATH, acl: self.store.acl(meta.acl) };
+        change.write(&mut self.scratch.acl_offsets, &mut effects.changes);
     }
 }
 
@@ -99,43 +99,43 @@ mod tests {
         let origin = Origin::new(NodeId(node), 0, BootCount(1));
         let envelope = Envelope { realm: 2, kind, origin, ..Envelope::default() };
         let mut effects = Effects::default();
-        let _ = tree.apply(&Stamp::default(), &Command { envelope, payload }, &mut effects);
+        let _ = tree.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
     }
 
-    fn due(tree: &mut Tree) -> Vec<(u8, Vec<u8>)> {
+    fn due_commands(tree: &mut Tree) -> Vec<(u8, Vec<u8>)> {
         let mut out = Vec::new();
-        tree.due(Nanos(1), 10, &mut out);
+        tree.poll_due_commands(Nanos(1), 10, &mut out);
         out
     }
 
     #[test]
     fn a_leader_keeps_the_configuration_up_to_date() {
         let member =
-            |node, votes| Member { node: NodeId(node), votes, address: format!("10.0.0.{node}:2888") };
+            |node, is_voter| Member { node: NodeId(node), is_voter, address: format!("10.0.0.{node}:2888") };
         let mut tree = Tree::new();
         tree.set_members(vec![member(1, true), member(2, true), member(3, false)]);
         apply(&mut tree, 1, kind::ANNOUNCE, b"10.0.0.1:2181");
-        assert_eq!(due(&mut tree), [], "a follower says nothing");
-        tree.lead(Nanos(0));
-        assert_eq!(tree.next_due(), Nanos(0));
+        assert_eq!(due_commands(&mut tree), [], "a follower says nothing");
+        tree.on_become_leader(Nanos(0));
+        assert_eq!(tree.next_deadline(), Nanos(0));
         let text = b"server.1=10.0.0.1:2888:3888:participant;10.0.0.1:2181\n\
             server.2=10.0.0.2:2888:3888:participant\nserver.3=10.0.0.3:2888:3888:observer\n";
-        let asked = due(&mut tree);
-        assert_eq!(asked, [(kind::CONFIG, text.to_vec())]);
-        apply(&mut tree, 1, kind::CONFIG, &asked[0].1);
+        let proposed = due_commands(&mut tree);
+        assert_eq!(proposed, [(kind::CONFIG, text.to_vec())]);
+        apply(&mut tree, 1, kind::CONFIG, &proposed[0].1);
         let node = tree.store.node(PATH).unwrap();
         let stat = node.stat();
         assert_eq!((stat.version, stat.aversion, stat.mzxid), (-1, -1, 1));
         assert_eq!(node.data().unwrap(), [&text[..], b"version=1"].concat());
-        apply(&mut tree, 1, kind::CONFIG, &asked[0].1);
+        apply(&mut tree, 1, kind::CONFIG, &proposed[0].1);
         assert_eq!(tree.store.node(PATH).unwrap().stat().mzxid, 1, "twice is once");
-        assert_eq!((due(&mut tree), tree.next_due()), (vec![], Nanos::MAX));
+        assert_eq!((due_commands(&mut tree), tree.next_deadline()), (vec![], Nanos::MAX));
         apply(&mut tree, 2, kind::ANNOUNCE, b"10.0.0.2:2181");
-        assert_eq!(due(&mut tree).len(), 1, "where node 2 takes clients is news");
+        assert_eq!(due_commands(&mut tree).len(), 1, "where node 2 takes clients is news");
 
-        let mut alone = Tree::new();
-        alone.set_members(vec![member(1, true)]);
-        alone.lead(Nanos(0));
-        assert_eq!(due(&mut alone), [], "a standalone server shows nothing");
+        let mut standalone = Tree::new();
+        standalone.set_members(vec![member(1, true)]);
+        standalone.on_become_leader(Nanos(0));
+        assert_eq!(due_commands(&mut standalone), [], "a standalone server shows nothing");
     }
 }

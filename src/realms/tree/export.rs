@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Bound;
 
 use super::import::snapshot::{MAGIC, VERSION};
-use super::import::{Adler32, owner_of};
+use super::import::{Adler32, ephemeral_owner};
 use super::jute::Write;
 use super::node::Node;
 use super::session::ids;
@@ -13,20 +13,20 @@ use super::store::table;
 use super::{Tree, paths};
 
 /// The buffer is flushed at about this size.
-const PIECE: usize = 1 << 20;
+const FLUSH_BYTES: usize = 1 << 20;
 
 /// A buffered writer with a running checksum.
-struct Sealed<'a, W> {
+struct ChecksumWriter<'a, W> {
     out: &'a mut W,
-    sum: Adler32,
-    piece: Vec<u8>,
+    checksum: Adler32,
+    buf: Vec<u8>,
 }
 
-impl<W: io::Write> Sealed<'_, W> {
-    fn send(&mut self) -> io::Result<()> {
-        self.sum.update(&self.piece);
-        self.out.write_all(&self.piece)?;
-        self.piece.clear();
+impl<W: io::Write> ChecksumWriter<'_, W> {
+    fn flush(&mut self) -> io::Result<()> {
+        self.checksum.update(&self.buf);
+        self.out.write_all(&self.buf)?;
+        self.buf.clear();
         Ok(())
     }
 }
@@ -36,54 +36,54 @@ impl Tree {
     /// ZooKeeper rejects the passwords of sessions with `has_secret`, so those expire there.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
-        let mut file = Sealed { out, sum: Adler32::default(), piece: Vec::new() };
-        file.piece.put_i32(MAGIC);
-        file.piece.put_i32(VERSION);
-        file.piece.put_i64(-1); // The database id, which is unused.
-        file.piece.put_i32(self.sessions.len() as i32);
+        let mut file = ChecksumWriter { out, checksum: Adler32::default(), buf: Vec::new() };
+        file.buf.put_i32(MAGIC);
+        file.buf.put_i32(VERSION);
+        file.buf.put_i64(-1); // The database id, which is unused.
+        file.buf.put_i32(self.sessions.len() as i32);
         for id in ids(&self.store.tables[table::SESSIONS]) {
-            file.piece.put_i64(id as i64);
-            file.piece.put_i32(self.sessions.find(id).map_or(0, |session| session.timeout_ms as i32));
+            file.buf.put_i64(id as i64);
+            file.buf.put_i32(self.sessions.get(id).map_or(0, |session| session.timeout_ms as i32));
         }
-        let lists: BTreeSet<u32> = nodes().map(|(_, record)| Node::new(record).acl()).collect();
-        file.piece.put_i32(lists.len() as i32);
-        for &number in &lists {
-            file.piece.put_i64(number.into());
-            file.piece.extend_from_slice(self.store.acl_list(number));
+        let acl_ids: BTreeSet<u32> = nodes().map(|(_, record)| Node::new(record).acl()).collect();
+        file.buf.put_i32(acl_ids.len() as i32);
+        for &acl_id in &acl_ids {
+            file.buf.put_i64(acl_id.into());
+            file.buf.extend_from_slice(self.store.acl(acl_id));
         }
         // In table order, parents precede their children, as ZooKeeper requires.
-        let (mut flat, mut path) = (Vec::new(), Vec::new());
+        let (mut key_buf, mut path) = (Vec::new(), Vec::new());
         for (key, record) in nodes() {
-            key.copy_to(&mut flat);
-            paths::path_of(&flat, &mut path);
+            key.copy_to(&mut key_buf);
+            paths::key_to_path(&key_buf, &mut path);
             file.put_node(&path, Node::new(record));
-            if file.piece.len() >= PIECE {
-                file.send()?;
+            if file.buf.len() >= FLUSH_BYTES {
+                file.flush()?;
             }
         }
-        file.piece.put_bytes(b"/");
-        file.send()?;
-        let sum = file.sum.sum();
-        file.piece.put_i64(sum);
-        file.piece.put_bytes(b"/");
-        file.send()
+        file.buf.put_bytes(b"/");
+        file.flush()?;
+        let checksum = file.checksum.value();
+        file.buf.put_i64(checksum);
+        file.buf.put_bytes(b"/");
+        file.flush()
     }
 }
 
-impl<W> Sealed<'_, W> {
+impl<W> ChecksumWriter<'_, W> {
     fn put_node(&mut self, path: &[u8], node: Node<'_>) {
-        let (head, piece) = (node.head(), &mut self.piece);
-        piece.put_bytes(if paths::is_root(path) { b"" } else { path });
-        // The target ensemble has its own members.
-        piece.put_nullable(if path == b"/zookeeper/config" { Some(b"") } else { node.data() });
-        piece.put_i64(head.acl.into());
-        for number in [head.czxid, head.mzxid, head.ctime, head.mtime] {
-            piece.put_i64(number as i64);
+        let (meta, buf) = (node.meta(), &mut self.buf);
+        buf.put_bytes(if paths::is_root(path) { b"" } else { path });
+        // Export an empty configuration, because the target ensemble has different members.
+        buf.put_nullable(if path == b"/zookeeper/config" { Some(b"") } else { node.data() });
+        buf.put_i64(meta.acl.into());
+        for number in [meta.czxid, meta.mzxid, meta.ctime, meta.mtime] {
+            buf.put_i64(number as i64);
         }
-        for number in [head.version, head.created as i32, head.aversion] {
-            piece.put_i32(number);
+        for number in [meta.version, meta.children_created as i32, meta.aversion] {
+            buf.put_i32(number);
         }
-        piece.put_i64(owner_of(head.kind));
-        piece.put_i64(head.pzxid as i64);
+        buf.put_i64(ephemeral_owner(meta.kind));
+        buf.put_i64(meta.pzxid as i64);
     }
 }

@@ -5,21 +5,21 @@
 
 /// Why a record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum DecodeError {
     /// The record ends early. The framing is intact, so the connection can continue.
     #[error("the record ends before its last field")]
-    Short,
+    Truncated,
     /// A length or count is below -1 or exceeds the remaining bytes.
-    #[error("a length of {claimed} where {left} bytes are left")]
-    Length { claimed: i32, left: usize },
+    #[error("a length of {declared} where {remaining} bytes are left")]
+    BadLength { declared: i32, remaining: usize },
     /// A multi contains a forbidden operation, or mixes reads with writes.
     #[error("operation {0} does not belong in this multi")]
-    Multi(i32),
+    BadMultiOp(i32),
 }
 
-pub type Result<T> = std::result::Result<T, Malformed>;
+pub type Result<T> = std::result::Result<T, DecodeError>;
 
-/// Takes fields off the front of a record.
+/// Reads the fields of a record in order.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -35,7 +35,7 @@ impl<'a> Reader<'a> {
     }
 
     fn chunk<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (chunk, rest) = self.rest.split_first_chunk::<N>().ok_or(Malformed::Short)?;
+        let (chunk, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated)?;
         self.rest = rest;
         Ok(*chunk)
     }
@@ -56,53 +56,54 @@ impl<'a> Reader<'a> {
         Ok(i64::from_be_bytes(self.chunk()?))
     }
 
-    /// A buffer or string; `None` is null, which differs from empty.
+    /// Reads a buffer or string. `None` is null, which differs from empty.
     pub fn bytes(&mut self) -> Result<Option<&'a [u8]>> {
-        let claimed = self.i32()?;
-        if claimed == -1 {
+        let declared = self.i32()?;
+        if declared == -1 {
             return Ok(None);
         }
-        let left = self.rest.len();
-        let length = usize::try_from(claimed).map_err(|_| Malformed::Length { claimed, left })?;
-        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(Malformed::Length { claimed, left })?;
+        let remaining = self.rest.len();
+        let length = usize::try_from(declared).map_err(|_| DecodeError::BadLength { declared, remaining })?;
+        let (bytes, rest) =
+            self.rest.split_at_checked(length).ok_or(DecodeError::BadLength { declared, remaining })?;
         self.rest = rest;
         Ok(Some(bytes))
     }
 
-    /// The count of a vector whose elements take at least `least` bytes each; null counts as empty.
-    pub fn count(&mut self, least: usize) -> Result<usize> {
-        Ok(self.nullable_count(least)?.unwrap_or(0))
+    /// Reads the length of a vector whose elements take at least `min_item_bytes` each. A null vector has length 0.
+    pub fn count(&mut self, min_item_bytes: usize) -> Result<usize> {
+        Ok(self.nullable_count(min_item_bytes)?.unwrap_or(0))
     }
 
-    fn nullable_count(&mut self, least: usize) -> Result<Option<usize>> {
-        let claimed = self.i32()?;
-        if claimed == -1 {
+    fn nullable_count(&mut self, min_item_bytes: usize) -> Result<Option<usize>> {
+        let declared = self.i32()?;
+        if declared == -1 {
             return Ok(None);
         }
-        let left = self.rest.len();
-        match usize::try_from(claimed) {
-            Ok(count) if count <= left / least => Ok(Some(count)),
-            _ => Err(Malformed::Length { claimed, left }),
+        let remaining = self.rest.len();
+        match usize::try_from(declared) {
+            Ok(count) if count <= remaining / min_item_bytes => Ok(Some(count)),
+            _ => Err(DecodeError::BadLength { declared, remaining }),
         }
     }
 
-    /// Steps over a vector of strings and returns its bytes, count included, for `strings`.
+    /// Skips a vector of strings and returns its raw bytes, including the count. `strings` decodes them.
     pub fn string_vector(&mut self) -> Result<&'a [u8]> {
-        let whole = self.rest;
+        let start = self.rest;
         for _ in 0..self.count(4)? {
             self.bytes()?;
         }
-        Ok(&whole[..whole.len() - self.rest.len()])
+        Ok(&start[..start.len() - self.rest.len()])
     }
 
-    /// Steps over a vector of ACLs and returns its bytes; `None` is the null vector.
+    /// Skips a vector of ACL entries and returns its raw bytes, or `None` for the null vector.
     pub fn acl_vector(&mut self) -> Result<Option<&'a [u8]>> {
-        let whole = self.rest;
+        let start = self.rest;
         let Some(count) = self.nullable_count(12)? else { return Ok(None) };
         for _ in 0..count {
             self.acl()?;
         }
-        Ok(Some(&whole[..whole.len() - self.rest.len()]))
+        Ok(Some(&start[..start.len() - self.rest.len()]))
     }
 
     pub fn acl(&mut self) -> Result<AclEntry<'a>> {
@@ -110,7 +111,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The strings of a vector that `Reader::string_vector` has stepped over. Null reads as empty.
+/// Iterates over a vector returned by `Reader::string_vector`. A null string is returned as empty.
 pub fn strings(vector: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut reader = Reader::new(vector);
     let count = reader.count(4).unwrap_or(0);
@@ -160,7 +161,7 @@ impl Write for Vec<u8> {
     }
 }
 
-/// A node's Stat as clients see it: 68 bytes.
+/// A znode's Stat as clients see it. Its encoding takes 68 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stat {
     pub czxid: i64,
@@ -215,19 +216,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn null_empty_and_impossible_lengths_are_told_apart() {
+    fn null_empty_and_invalid_lengths_are_distinguished() {
         assert_eq!(Reader::new(&[0xff; 4]).bytes(), Ok(None));
         assert_eq!(Reader::new(&[0; 4]).bytes(), Ok(Some(&b""[..])));
-        assert_eq!(Reader::new(&[0, 0, 0]).bytes(), Err(Malformed::Short));
+        assert_eq!(Reader::new(&[0, 0, 0]).bytes(), Err(DecodeError::Truncated));
         assert_eq!(
             Reader::new(&[0xff, 0xff, 0xff, 0xfe]).bytes(),
-            Err(Malformed::Length { claimed: -2, left: 0 })
+            Err(DecodeError::BadLength { declared: -2, remaining: 0 })
         );
-        assert_eq!(Reader::new(&[0, 0, 0, 2, 9]).bytes(), Err(Malformed::Length { claimed: 2, left: 1 }));
+        assert_eq!(
+            Reader::new(&[0, 0, 0, 2, 9]).bytes(),
+            Err(DecodeError::BadLength { declared: 2, remaining: 1 })
+        );
     }
 
     #[test]
-    fn a_count_is_bounded_by_what_is_left() {
+    fn count_is_limited_by_remaining_bytes() {
         let mut vector = Vec::new();
         vector.put_i32(1 << 30);
         vector.extend_from_slice(&[0; 400]);

@@ -8,11 +8,11 @@
 //! settings take none.
 
 pub mod acl;
-mod ahead;
 mod apply;
 pub mod changes;
 pub mod config;
 mod create;
+mod execution;
 mod export;
 pub mod import;
 pub mod jute;
@@ -22,11 +22,11 @@ pub mod multi;
 mod node;
 pub mod ops;
 pub mod paths;
-mod picture;
 pub mod precheck;
+mod prefetch;
 mod quota;
 pub mod read;
-mod run;
+mod read_view;
 pub mod servers;
 pub mod session;
 mod store;
@@ -36,28 +36,28 @@ mod work;
 
 use std::ops::Bound;
 
-pub use node::{Kind, Node};
+pub use node::{Node, NodeKind};
 use ops::kind;
-pub use picture::Picture;
 use quorate_base::Nanos;
-use quorate_state::checkpoint::Note;
-use quorate_state::{Command, Table, Wants};
+use quorate_state::checkpoint::SummaryFn;
+use quorate_state::{Command, PrefetchSet, Table};
+pub use read_view::ReadView;
 use session::Sessions;
 pub use store::PATH_MAX;
 pub(crate) use store::table::NODES;
 use store::{Store, table};
 
-use crate::{Broken, Effects, Flow, Mark, Member, Realm, Stamp};
+use crate::{ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm};
 
 /// The feature level that adds `sasl` entries in ACLs and the upgrade of local sessions.
-pub const LEVEL: u16 = 2;
+pub const SASL_LEVEL: u16 = 2;
 
 /// The size of the record that holds the realm's counters.
-const META: usize = 17;
+const META_RECORD_BYTES: usize = 17;
 
-/// The maximum number of ephemeral znodes that pending session expiries may delete, which takes a few milliseconds. Ten thousand
-/// sessions with ten znodes each need a dozen such rounds. Twice this value delayed other clients by 70 ms.
-const ENDING_NODES: usize = 8192;
+/// The maximum number of ephemeral znodes that pending session expiries may delete. Deleting this many takes a few milliseconds,
+/// and expiring 10,000 sessions with 10 znodes each takes about 12 such rounds. Twice this value delayed other clients by 70 ms.
+const EXPIRING_NODES_MAX: usize = 8192;
 
 /// Settings that must be equal on all replicas, and are therefore set through the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,10 +85,10 @@ impl Settings {
 }
 
 /// The maximum number of container and TTL znodes that one turn scans.
-const REAPS: usize = 500;
+const REAP_SCANS_PER_TURN: usize = 500;
 
 /// The kinds of commands that the server generates.
-const OWN_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
+const INTERNAL_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
 
 pub struct Tree {
     store: Store,
@@ -96,24 +96,24 @@ pub struct Tree {
     settings: Settings,
     /// The zxid of the last command.
     zxid: u64,
-    leading: bool,
+    is_leader: bool,
     /// Leader only: the number of session expiries that are proposed but not applied.
-    ending: usize,
+    pending_expiries: usize,
     /// The cluster's members. The leader publishes them in `/zookeeper/config`.
     members: Vec<Member>,
     /// `/zookeeper/config` may be outdated, so the leader must check it.
     config_stale: bool,
     /// Leader only: when the next scan of container and TTL znodes starts.
-    reap_at: Nanos,
-    /// The interval of that scan. Not replicated.
-    pub reap_every: Nanos,
+    next_reap_at: Nanos,
+    /// The interval between scans for expired container and TTL znodes. Not replicated.
+    pub reap_interval: Nanos,
     scratch: apply::Scratch,
     /// The current command, if it takes more than one turn.
-    run: Option<run::Run>,
-    /// The deferred work of the command that is starting. `start` moves it into the `Run`.
-    task: run::Task,
+    execution: Option<execution::Execution>,
+    /// The deferred work of the command that is starting. `start` moves it into the `Execution`.
+    task: execution::Task,
     /// Leader only: the path after which the scan of container and TTL znodes resumes.
-    reaped: Vec<u8>,
+    reap_cursor: Vec<u8>,
 }
 
 impl Default for Tree {
@@ -125,27 +125,27 @@ impl Default for Tree {
 impl Tree {
     /// The tree of a new cluster.
     pub fn new() -> Tree {
-        let mut tree = Tree::of(Store::founded(), 0);
-        tree.settle();
+        let mut tree = Tree::from_store(Store::with_builtin_nodes(), 0);
+        tree.flush();
         tree
     }
 
-    fn of(store: Store, zxid: u64) -> Tree {
+    fn from_store(store: Store, zxid: u64) -> Tree {
         Tree {
             store,
             sessions: Sessions::default(),
             settings: Settings::default(),
             zxid,
-            leading: false,
-            ending: 0,
+            is_leader: false,
+            pending_expiries: 0,
             members: Vec::new(),
             config_stale: false,
-            reap_at: Nanos::MAX,
-            reap_every: Nanos::from_millis(60_000),
+            next_reap_at: Nanos::MAX,
+            reap_interval: Nanos::from_millis(60_000),
             scratch: apply::Scratch::default(),
-            run: None,
-            task: run::Task::default(),
-            reaped: Vec::new(),
+            execution: None,
+            task: execution::Task::default(),
+            reap_cursor: Vec::new(),
         }
     }
 
@@ -154,26 +154,26 @@ impl Tree {
     }
 
     /// How many more session expiries may be proposed now. They are limited because client commands queue behind them.
-    fn may_end(&self) -> usize {
-        let mean = self.store.ephemeral_count() as usize / self.sessions.len().max(1);
-        (ENDING_NODES / (mean + 1)).max(1).saturating_sub(self.ending)
+    fn expiry_budget(&self) -> usize {
+        let mean_ephemerals = self.store.ephemeral_count() as usize / self.sessions.len().max(1);
+        (EXPIRING_NODES_MAX / (mean_ephemerals + 1)).max(1).saturating_sub(self.pending_expiries)
     }
 
-    /// For monitoring: znodes, ephemerals, bytes, sessions.
-    pub fn facts(&self) -> [u64; 4] {
+    /// For monitoring: the counts of znodes, ephemeral znodes, bytes and sessions.
+    pub fn stats(&self) -> [u64; 4] {
         let nodes = &self.store.tables[table::NODES];
         [nodes.len(), self.store.ephemeral_count(), nodes.bytes(), self.sessions.len() as u64]
     }
 
     /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on the leader.
-    pub fn session_ends(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub fn session_deadlines(&self) -> impl Iterator<Item = (u64, u64)> {
         let ids = session::ids(&self.store.tables[table::SESSIONS]);
-        ids.filter_map(|id| Some((id, self.sessions.end_of(id)?.as_millis())))
+        ids.filter_map(|id| Some((id, self.sessions.deadline(id)?.as_millis())))
     }
 
     /// For monitoring: the ephemeral paths of each session.
     pub fn ephemerals(&self) -> impl Iterator<Item = (u64, impl Iterator<Item = &[u8]>)> {
-        self.store.ephemeral_owners().map(|(session, own)| (session, own.iter().map(Vec::as_slice)))
+        self.store.ephemeral_owners().map(|(session, paths)| (session, paths.iter().map(Vec::as_slice)))
     }
 
     /// For monitoring: the ephemeral znodes after the given session and path, as (session, path).
@@ -183,22 +183,22 @@ impl Tree {
 
     /// For the simulator's oracles: whether a session exists.
     pub fn has_session(&self, id: u64) -> bool {
-        self.sessions.find(id).is_some()
+        self.sessions.get(id).is_some()
     }
 
     /// For the simulator's oracles: cluster time of a session's last handshake.
-    pub fn handshake_of(&self, id: u64) -> Option<Nanos> {
-        self.sessions.find(id).map(|session| session.since)
+    pub fn last_handshake(&self, id: u64) -> Option<Nanos> {
+        self.sessions.get(id).map(|session| session.handshake_at)
     }
 
     /// For the simulator's oracles: the zxid of the last write to a znode's data.
     pub fn mzxid(&self, path: &[u8]) -> Option<i64> {
-        self.store.node(path).map(|node| node.head().mzxid as i64)
+        self.store.node(path).map(|node| node.meta().mzxid as i64)
     }
 
     /// For the simulator's oracles: checks that every ephemeral znode has a live session.
-    pub fn audit(&self) -> Result<(), String> {
-        match self.store.ephemeral_owners().find(|(session, _)| self.sessions.find(*session).is_none()) {
+    pub fn check_invariants(&self) -> Result<(), String> {
+        match self.store.ephemeral_owners().find(|(session, _)| self.sessions.get(*session).is_none()) {
             None => Ok(()),
             Some((session, paths)) => {
                 Err(format!("session {session:x} is over and has {} ephemerals", paths.len()))
@@ -212,9 +212,9 @@ impl Tree {
 }
 
 impl Realm for Tree {
-    fn knows(&self, kind: u8) -> bool {
+    fn supports(&self, kind: u8) -> bool {
         use ops::op::*;
-        const CLIENT: [i32; 10] = [
+        const CLIENT_OPS: [i32; 10] = [
             CREATE,
             DELETE,
             SET_DATA,
@@ -226,47 +226,49 @@ impl Realm for Tree {
             CREATE_TTL,
             RECONFIG,
         ];
-        OWN_KINDS.contains(&kind) || CLIENT.contains(&kind.into()) || keeper::is_op(ops::op_of(kind))
+        INTERNAL_KINDS.contains(&kind)
+            || CLIENT_OPS.contains(&kind.into())
+            || keeper::is_op(ops::opcode_of(kind))
     }
 
-    fn apply(&mut self, at: &Stamp, command: &Command<'_>, effects: &mut Effects) -> Flow {
-        self.execute(at, command, effects)
+    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+        self.execute(ctx, command, effects)
     }
 
-    fn refuse(&mut self, command: &Command<'_>, effects: &mut Effects) {
-        self.refuse_client(&command.envelope, effects);
+    fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
+        self.reject_client_command(&command.envelope, effects);
     }
 
-    fn foresee(&mut self, kind: u8, payloads: &[&[u8]]) {
-        if !OWN_KINDS.contains(&kind) {
-            self.look_ahead(payloads, Tree::record_of);
+    fn prefetch(&mut self, kind: u8, payloads: &[&[u8]]) {
+        if !INTERNAL_KINDS.contains(&kind) {
+            self.prefetch_keys(payloads, Tree::command_record);
         }
     }
 
-    fn foresee_reads(&mut self, queries: &[&[u8]]) {
-        self.look_ahead(queries, Tree::record_of_query);
+    fn prefetch_reads(&mut self, queries: &[&[u8]]) {
+        self.prefetch_keys(queries, Tree::query_record);
     }
 
-    fn wants(&self, command: &Command<'_>, wants: &mut Wants) -> bool {
-        self.want_command(command, wants);
-        false // Quotas and sequential names lead to other znodes.
+    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_command(command, prefetch);
+        false // Quotas and sequential names may require further znodes.
     }
 
-    fn query_wants(&self, query: &[u8], wants: &mut Wants) -> bool {
-        self.want_query(query, wants);
-        false // A session sees its answers and its events in the order of their zxids.
+    fn request_query_leaves(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_query(query, prefetch);
+        false // A session must receive its responses and events in zxid order.
     }
 
-    fn note(&self, at: usize) -> Option<Note> {
-        (at == table::NODES).then_some(store::note_indexed)
+    fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {
+        (table_index == table::NODES).then_some(store::summary_len)
     }
 
-    fn read_on(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
-        self.answer(query, mark, out)
+    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+        self.execute_query(query, budget, out)
     }
 
-    fn is_torn(&self) -> bool {
-        self.run.is_some()
+    fn is_partially_applied(&self) -> bool {
+        self.execution.is_some()
     }
 
     fn tables(&self) -> &[Table] {
@@ -277,80 +279,82 @@ impl Realm for Tree {
         &mut self.store.tables
     }
 
-    fn settle(&mut self) {
-        let mut record = [0; META];
+    fn flush(&mut self) {
+        let mut record = [0; META_RECORD_BYTES];
         record[..8].copy_from_slice(&self.zxid.to_le_bytes());
         record[8..16].copy_from_slice(&self.sessions.last_id.to_le_bytes());
         record[16] = self.settings.to_byte();
         self.store.tables[table::META].put(b"tree", &record);
     }
 
-    fn rebuild(&mut self) -> Result<(), Broken> {
-        let broken = |what: &str| Broken { realm: "tree", what: what.into() };
+    fn rebuild(&mut self) -> Result<(), InconsistentState> {
+        let inconsistent = |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
         let tables = &mut self.store.tables;
-        let Some(record) = tables[table::META].get(b"tree").and_then(|r| <[u8; META]>::try_from(r).ok())
+        let Some(record) =
+            tables[table::META].get(b"tree").and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
         else {
             if tables.iter().all(Table::is_empty) {
                 *self = Tree::new();
                 return Ok(());
             }
-            return Err(broken("its counters are missing"));
+            return Err(inconsistent("its counters are missing"));
         };
-        let u64_at = |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().unwrap());
-        self.sessions =
-            Sessions::of(&tables[table::SESSIONS]).ok_or_else(|| broken("a session's record is short"))?;
+        let u64_at = |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().unwrap());
+        self.sessions = Sessions::from_table(&tables[table::SESSIONS])
+            .ok_or_else(|| inconsistent("a session's record is short"))?;
         self.sessions.last_id = u64_at(8);
         self.zxid = u64_at(0);
         self.settings = Settings::from_byte(record[16]);
-        self.store.rebuild().map_err(broken)
+        self.store.rebuild().map_err(inconsistent)
     }
 
-    fn touch(&mut self, id: u64, now: Nanos) -> bool {
+    fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.sessions.touch(id, now)
     }
 
-    fn lead(&mut self, now: Nanos) {
-        self.sessions.lead(now);
-        self.leading = true;
-        self.ending = 0;
+    fn on_become_leader(&mut self, now: Nanos) {
+        self.sessions.restart_timers(now);
+        self.is_leader = true;
+        self.pending_expiries = 0;
         self.config_stale = true;
-        self.reap_at = now.plus(self.reap_every);
+        self.next_reap_at = now.plus(self.reap_interval);
     }
 
-    fn due(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
+    fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
         if std::mem::take(&mut self.config_stale) {
-            out.extend(self.config_due().map(|text| (kind::CONFIG, text)));
+            out.extend(self.pending_config().map(|text| (kind::CONFIG, text)));
         }
         let limit = limit.saturating_sub(out.len());
-        let before = out.len();
-        self.sessions.due(now, limit.min(self.may_end()), |id| {
+        let start_len = out.len();
+        self.sessions.poll_expired(now, limit.min(self.expiry_budget()), |id| {
             out.push((kind::EXPIRE_SESSION, id.to_be_bytes().to_vec()));
         });
-        self.ending += out.len() - before;
-        if now < self.reap_at || out.len() >= limit {
+        self.pending_expiries += out.len() - start_len;
+        if now < self.next_reap_at || out.len() >= limit {
             return;
         }
-        let from = (Bound::Excluded(&self.reaped[..]), Bound::Unbounded);
-        let mut rest = self.store.mortals().range::<[u8], _>(from).peekable();
+        let range = (Bound::Excluded(&self.reap_cursor[..]), Bound::Unbounded);
+        let mut candidates = self.store.reapable().range::<[u8], _>(range).peekable();
         let mut last = None;
-        for _ in 0..REAPS {
-            let Some(path) = rest.next_if(|_| out.len() < limit) else { break };
-            if self.is_due(path, now) {
+        for _ in 0..REAP_SCANS_PER_TURN {
+            let Some(path) = candidates.next_if(|_| out.len() < limit) else { break };
+            if self.is_reapable(path, now) {
                 out.push((kind::REAP, path.clone()));
             }
             last = Some(path);
         }
-        match last.filter(|_| rest.peek().is_some()).cloned() {
-            Some(last) => self.reaped = last,
+        match last.filter(|_| candidates.peek().is_some()).cloned() {
+            Some(last) => self.reap_cursor = last,
             None => {
-                self.reaped.clear();
-                self.reap_at = now.plus(self.reap_every);
+                self.reap_cursor.clear();
+                self.next_reap_at = now.plus(self.reap_interval);
             }
         }
     }
 
-    fn next_due(&self) -> Nanos {
-        let reap = if self.leading && !self.store.mortals().is_empty() { self.reap_at } else { Nanos::MAX };
-        if self.config_stale && self.leading { Nanos(0) } else { self.sessions.next_due().min(reap) }
+    fn next_deadline(&self) -> Nanos {
+        let reap =
+            if self.is_leader && !self.store.reapable().is_empty() { self.next_reap_at } else { Nanos::MAX };
+        if self.config_stale && self.is_leader { Nanos(0) } else { self.sessions.next_deadline().min(reap) }
     }
 }

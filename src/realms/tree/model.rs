@@ -1,64 +1,66 @@
-//! A simple model of the tree realm, with which the simulator checks the real one. It keeps every version of every znode,
-//! computes counts on demand, and uses neither tables nor ACL numbers.
+//! A simple reference model against which the simulator checks the tree realm. It keeps every version of every znode, computes
+//! counts on demand, and uses neither tables nor ACL ids.
 
 mod keeper;
-mod limits;
+mod quotas;
 mod unlogged;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use quorate_base::Nanos;
-use quorate_base::sum::hash128;
+use quorate_base::checksum::hash128;
 use quorate_state::{Command, Envelope};
 
-use super::acl::{self, Ids, perm};
-use super::jute::{Malformed, Reader, Stat, Write};
-use super::keeper::{absent, expect_stat, tried};
-use super::node::Kind;
-use super::ops::{Change, Create, Part, Parts, SetAcl, SetData, Versioned, code, kind, op, op_of};
+use super::acl::{self, AuthIds, perm};
+use super::jute::{DecodeError, Reader, Stat, Write};
+use super::keeper::{check_not_exists_result, expect_stat, try_remove_result};
+use super::node::NodeKind;
+use super::ops::{
+    Change, Create, MultiOp, MultiOps, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of,
+};
 use super::quota;
 use super::read::event;
 use super::session::{Session, Sessions};
 use super::{Settings, multi, paths};
-use crate::Stamp;
+use crate::ApplyContext;
 
 /// One version of a znode.
 #[derive(Clone)]
 pub struct Node {
     stat: Stat,
     data: Option<Rc<[u8]>>,
-    list: Rc<[u8]>,
-    kind: Kind,
+    acl: Rc<[u8]>,
+    kind: NodeKind,
     /// The number of children ever created.
-    created: u64,
+    children_created: u64,
 }
 
 /// The target of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Watched {
+pub enum WatchKind {
     Data,
     Children,
     /// The node's data, and that of all nodes below it.
-    Below,
+    Recursive,
 }
 
 /// A watch event.
 #[derive(Debug)]
 pub struct Event {
     pub zxid: u64,
-    pub what: u8,
+    pub event_type: u8,
     pub path: Rc<[u8]>,
     /// The ACL that decides which clients receive the event.
-    list: Rc<[u8]>,
+    acl: Rc<[u8]>,
 }
 
 /// The result of a client's command.
 pub struct Outcome {
     pub session: u64,
     pub kind: u8,
-    /// The hash of the request record, or `None` if the log has a stub because the disks were full.
-    pub record: Option<u128>,
+    /// The hash of the request record, or `None` if the command was rejected because the disks were full.
+    pub record_hash: Option<u128>,
     /// The reply without its zxid: the error code and the body.
     pub reply: Vec<u8>,
 }
@@ -68,48 +70,48 @@ type Versions = Vec<(u64, Option<Rc<Node>>)>;
 
 pub struct Model {
     pub zxid: u64,
-    /// The root's path is empty.
+    /// The versions of each znode, by path. The root's path is empty.
     nodes: BTreeMap<Vec<u8>, Versions>,
     pub sessions: BTreeMap<u64, Session>,
     /// Allocates session ids.
-    numbers: Sessions,
+    id_allocator: Sessions,
     settings: Settings,
     /// All events, by watch target and path.
-    events: BTreeMap<(Watched, Vec<u8>), Vec<Rc<Event>>>,
-    /// The current command's events. `written` has the paths that it has changed.
-    fresh: Vec<(Watched, Rc<Event>)>,
-    written: BTreeSet<Vec<u8>>,
+    events: BTreeMap<(WatchKind, Vec<u8>), Vec<Rc<Event>>>,
+    /// The current command's events. `written_paths` holds the paths that the command has changed.
+    pending_events: Vec<(WatchKind, Rc<Event>)>,
+    written_paths: BTreeSet<Vec<u8>>,
     /// The results of commands, by zxid.
     pub outcomes: BTreeMap<u64, Outcome>,
-    /// The numbers of removed container and TTL znodes, and of failed multis.
+    /// The number of container and TTL znodes that were removed automatically.
     pub reaped: u64,
-    pub failed: u64,
+    pub failed_multis: u64,
 }
 
 /// The caller and the time of a command.
-struct By<'a> {
-    ids: Ids<'a>,
+struct Caller<'a> {
+    ids: AuthIds<'a>,
     session: u64,
-    at: &'a Stamp,
+    ctx: &'a ApplyContext,
 }
 
-type Done = Result<Vec<u8>, i32>;
+type OpResult = Result<Vec<u8>, i32>;
 
 fn key(path: &[u8]) -> &[u8] {
     if path == b"/" { b"" } else { path }
 }
 
 /// The range that contains all descendants of a path.
-fn under(path: &[u8]) -> std::ops::Range<Vec<u8>> {
+fn descendant_range(path: &[u8]) -> std::ops::Range<Vec<u8>> {
     [key(path), b"/"].concat()..[key(path), b"0"].concat()
 }
 
-fn expect(current: i32, expected: i32) -> Result<(), i32> {
+fn expect_version(current: i32, expected: i32) -> Result<(), i32> {
     if expected == -1 || expected == current { Ok(()) } else { Err(code::BAD_VERSION) }
 }
 
-fn allow(list: &[u8], perms: i32, ids: Ids<'_>) -> Result<(), i32> {
-    if acl::allows(list, perms, ids) { Ok(()) } else { Err(code::NO_AUTH) }
+fn check_acl(acl: &[u8], perms: i32, ids: AuthIds<'_>) -> Result<(), i32> {
+    if acl::allows(acl, perms, ids) { Ok(()) } else { Err(code::NO_AUTH) }
 }
 
 impl Node {
@@ -121,151 +123,153 @@ impl Node {
         Stat { data_length: self.data().len() as i32, ..self.stat }
     }
 
-    fn is_due(&self, now: Nanos) -> bool {
+    fn is_reapable(&self, now: Nanos) -> bool {
         self.stat.num_children == 0
             && match self.kind {
-                Kind::Container => self.created > 0,
-                Kind::Ttl { ms, written } => now.since(written) > Nanos::from_millis(ms),
-                Kind::Plain | Kind::Ephemeral { .. } => false,
+                NodeKind::Container => self.children_created > 0,
+                NodeKind::Ttl { ttl_ms, written_at } => now.since(written_at) > Nanos::from_millis(ttl_ms),
+                NodeKind::Persistent | NodeKind::Ephemeral { .. } => false,
             }
     }
 }
 
 impl Event {
-    pub fn may_see(&self, ids: Ids<'_>) -> bool {
-        acl::allows(&self.list, perm::READ, ids)
+    pub fn is_visible_to(&self, ids: AuthIds<'_>) -> bool {
+        acl::allows(&self.acl, perm::READ, ids)
     }
 }
 
 impl Default for Model {
     fn default() -> Model {
-        let node = |num_children: i32, aversion: i32, list: &[u8]| Node {
+        let node = |num_children: i32, aversion: i32, acl: &[u8]| Node {
             stat: Stat { cversion: -num_children, aversion, num_children, ..Stat::default() },
             data: Some(Rc::default()),
-            list: list.into(),
-            kind: Kind::Plain,
-            created: 0,
+            acl: acl.into(),
+            kind: NodeKind::Persistent,
+            children_created: 0,
         };
-        let founded = [
+        let initial_nodes = [
             ("", node(1, 0, acl::OPEN)),
             ("/zookeeper", node(2, 0, acl::OPEN)),
             ("/zookeeper/quota", node(0, 0, acl::OPEN)),
             ("/zookeeper/config", node(0, -1, acl::READ_ONLY)),
         ];
-        let founded = founded.map(|(path, node)| (path.into(), vec![(0, Some(Rc::new(node)))]));
+        let initial_nodes = initial_nodes.map(|(path, node)| (path.into(), vec![(0, Some(Rc::new(node)))]));
         Model {
             zxid: 0,
-            nodes: founded.into(),
+            nodes: initial_nodes.into(),
             sessions: BTreeMap::new(),
-            numbers: Sessions::default(),
+            id_allocator: Sessions::default(),
             settings: Settings::default(),
             events: BTreeMap::new(),
-            fresh: Vec::new(),
-            written: BTreeSet::new(),
+            pending_events: Vec::new(),
+            written_paths: BTreeSet::new(),
             outcomes: BTreeMap::new(),
             reaped: 0,
-            failed: 0,
+            failed_multis: 0,
         }
     }
 }
 
 impl Model {
-    pub fn at(&self, path: &[u8], zxid: u64) -> Option<&Rc<Node>> {
+    pub fn node_at(&self, path: &[u8], zxid: u64) -> Option<&Rc<Node>> {
         let versions = self.nodes.get(key(path))?;
-        versions.iter().rev().find(|(since, _)| *since <= zxid)?.1.as_ref()
+        versions.iter().rev().find(|(since_zxid, _)| *since_zxid <= zxid)?.1.as_ref()
     }
 
     fn node(&self, path: &[u8]) -> Result<Node, i32> {
-        self.at(path, u64::MAX).map(|node| Node::clone(node)).ok_or(code::NO_NODE)
+        self.node_at(path, u64::MAX).map(|node| Node::clone(node)).ok_or(code::NO_NODE)
     }
 
     /// The paths of all existing znodes, in order.
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
-        let lives =
+        let is_live =
             |versions: &[(u64, Option<Rc<Node>>)]| versions.last().is_some_and(|(_, node)| node.is_some());
-        self.nodes.iter().filter(move |(_, versions)| lives(versions)).map(|(path, _)| &path[..])
+        self.nodes.iter().filter(move |(_, versions)| is_live(versions)).map(|(path, _)| &path[..])
     }
 
-    /// How many nodes there are at and below a path, and how many bytes of data they hold.
+    /// The number of znodes in the subtree at `path`, and the total size of their data.
     fn usage(&self, path: &[u8]) -> (i64, i64) {
-        let below = self.nodes.range(under(path)).filter_map(|(_, versions)| versions.last()?.1.as_ref());
-        let all = below.chain(self.at(path, u64::MAX));
-        all.fold((0, 0), |(count, bytes), node| (count + 1, bytes + node.data().len() as i64))
+        let descendants =
+            self.nodes.range(descendant_range(path)).filter_map(|(_, versions)| versions.last()?.1.as_ref());
+        let subtree = descendants.chain(self.node_at(path, u64::MAX));
+        subtree.fold((0, 0), |(count, bytes), node| (count + 1, bytes + node.data().len() as i64))
     }
 
     fn put(&mut self, path: &[u8], node: Option<Node>) {
-        self.take_back(key(path));
+        self.undo(key(path));
         self.nodes.entry(key(path).into()).or_default().push((self.zxid, node.map(Rc::new)));
-        self.written.insert(key(path).into());
+        self.written_paths.insert(key(path).into());
     }
 
     /// Undoes the current command's change to a znode.
-    fn take_back(&mut self, path: &[u8]) {
+    fn undo(&mut self, path: &[u8]) {
         if let Some(versions) = self.nodes.get_mut(path) {
-            versions.pop_if(|(since, _)| *since == self.zxid);
+            versions.pop_if(|(since_zxid, _)| *since_zxid == self.zxid);
         }
     }
 
-    fn tell(&mut self, on: Watched, what: u8, path: &[u8], list: &Rc<[u8]>) {
-        let event = Event { zxid: self.zxid, what, path: path.into(), list: list.clone() };
-        self.fresh.push((on, Rc::new(event)));
+    fn add_event(&mut self, watch_kind: WatchKind, event_type: u8, path: &[u8], acl: &Rc<[u8]>) {
+        let event = Event { zxid: self.zxid, event_type, path: path.into(), acl: acl.clone() };
+        self.pending_events.push((watch_kind, Rc::new(event)));
     }
 
     /// Updates the parent of a created or deleted znode, and records the event for child watches.
-    fn count_child(&mut self, path: &[u8], step: i32) {
-        let above = paths::split(path).0;
-        let mut parent = self.node(above).expect("a node has a parent");
-        parent.stat.num_children += step;
+    fn update_parent(&mut self, path: &[u8], delta: i32) {
+        let parent_path = paths::split(path).0;
+        let mut parent = self.node(parent_path).expect("a node has a parent");
+        parent.stat.num_children += delta;
         parent.stat.cversion += 1;
         parent.stat.pzxid = self.zxid as i64;
-        parent.created += u64::from(step > 0);
-        let shown = if above.is_empty() { b"/" } else { above };
-        self.tell(Watched::Children, event::CHILDREN_CHANGED, shown, &parent.list);
-        self.put(above, Some(parent));
+        parent.children_created += u64::from(delta > 0);
+        let event_path = if parent_path.is_empty() { b"/" } else { parent_path };
+        self.add_event(WatchKind::Children, event::CHILDREN_CHANGED, event_path, &parent.acl);
+        self.put(parent_path, Some(parent));
     }
 
     /// Finishes a command: publishes its events and updates quota usage.
-    fn end(&mut self) {
-        for (on, event) in std::mem::take(&mut self.fresh) {
-            let mut tell = |on, path: &[u8]| {
-                self.events.entry((on, path.into())).or_default().push(event.clone());
+    fn finish_command(&mut self) {
+        for (watch_kind, event) in std::mem::take(&mut self.pending_events) {
+            let mut publish = |watch_kind, path: &[u8]| {
+                self.events.entry((watch_kind, path.into())).or_default().push(event.clone());
             };
-            tell(on, &event.path);
-            if on == Watched::Data {
-                let mut at = &event.path[..];
-                tell(Watched::Below, at);
-                while !paths::is_root(at) {
-                    at = paths::split(at).0;
-                    tell(Watched::Below, if at.is_empty() { b"/" } else { at });
+            publish(watch_kind, &event.path);
+            if watch_kind == WatchKind::Data {
+                let mut current = &event.path[..];
+                publish(WatchKind::Recursive, current);
+                while !paths::is_root(current) {
+                    current = paths::split(current).0;
+                    publish(WatchKind::Recursive, if current.is_empty() { b"/" } else { current });
                 }
             }
         }
-        let written = std::mem::take(&mut self.written);
+        let written_paths = std::mem::take(&mut self.written_paths);
         // The written znode may itself be a new quota's stats znode.
-        let governor = |path| quota::governed(path, quota::STATS).or_else(|| self.governor(path));
-        let governed = written.iter().filter_map(|path| governor(path));
-        let governed: BTreeSet<&[u8]> = governed.collect();
-        for at in governed {
-            let (count, bytes) = self.usage(at);
-            let stats = quota::beside(at, quota::STATS);
+        let find_quota_root =
+            |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
+        let quota_roots = written_paths.iter().filter_map(|path| find_quota_root(path));
+        let quota_roots: BTreeSet<&[u8]> = quota_roots.collect();
+        for current in quota_roots {
+            let (count, bytes) = self.usage(current);
+            let stats = quota::node_path(current, quota::STATS_NODE);
             if let Ok(node) = self.node(&stats) {
                 let text = format!("count={count},bytes={bytes}").into_bytes();
                 self.put(&stats, Some(Node { data: Some(text.into()), ..node }));
             }
         }
-        self.written.clear();
+        self.written_paths.clear();
     }
 
     // Commands.
 
-    pub fn apply(&mut self, at: &Stamp, command: &Command<'_>) {
+    pub fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>) {
         let Envelope { kind, origin, session, .. } = command.envelope;
         let mut reader = Reader::new(command.payload);
         match kind {
             kind::ATTACH_SESSION => {
                 let old = reader.i64().ok().and_then(|id| self.sessions.get_mut(&(id as u64)));
-                let both = old.zip(Session::requested(reader.rest(), origin, at.ticks));
-                if let Some((old, new)) = both.filter(|(old, new)| old.has_secret == new.has_secret) {
+                let pair = old.zip(Session::from_request(reader.rest(), origin, ctx.ticks));
+                if let Some((old, new)) = pair.filter(|(old, new)| old.has_secret == new.has_secret) {
                     *old = new;
                 }
                 return;
@@ -276,34 +280,34 @@ impl Model {
         }
         match kind {
             kind::OPEN_SESSION => {
-                let session = Session::requested(command.payload, origin, at.ticks);
-                let id = self.numbers.next_id(origin, at.wall_ms);
+                let session = Session::from_request(command.payload, origin, ctx.ticks);
+                let id = self.id_allocator.next_id(origin, ctx.wall_ms);
                 self.sessions.extend(session.map(|session| (id, session)));
             }
             kind::EXPIRE_SESSION => {
                 let id = reader.i64().unwrap_or_default() as u64;
-                if self.sessions.get(&id).is_some_and(|session| session.may_end(at.ticks)) {
+                if self.sessions.get(&id).is_some_and(|session| session.can_expire(ctx.ticks)) {
                     self.end_session(id);
                 }
             }
             kind::REAP => {
-                if self.node(command.payload).is_ok_and(|node| node.is_due(at.ticks)) {
+                if self.node(command.payload).is_ok_and(|node| node.is_reapable(ctx.ticks)) {
                     self.reaped += 1;
                     self.unlink(command.payload);
                 }
             }
-            kind::CONFIG => self.configure(at, command.payload),
-            _ => self.client(at, command, session),
+            kind::CONFIG => self.apply_config(ctx, command.payload),
+            _ => self.apply_client_command(ctx, command, session),
         }
-        self.end();
+        self.finish_command();
     }
 
-    fn client(&mut self, at: &Stamp, command: &Command<'_>, session: u64) {
-        let Envelope { kind, origin, refused, .. } = command.envelope;
-        let (ids, record) =
-            Ids::take(command.payload).unwrap_or_else(|| Ids::take(&[0, 0]).expect("a stub has none"));
-        let by = By { ids, session, at };
-        let done = match self.sessions.get(&session).copied() {
+    fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, session: u64) {
+        let Envelope { kind, origin, rejected_replies, .. } = command.envelope;
+        let (ids, record) = AuthIds::take(command.payload)
+            .unwrap_or_else(|| AuthIds::take(&[0, 0]).expect("a stub has none"));
+        let caller = Caller { ids, session, ctx };
+        let result = match self.sessions.get(&session).copied() {
             _ if kind == kind::CLOSE_SESSION => {
                 self.end_session(session);
                 Ok(Vec::new())
@@ -311,102 +315,103 @@ impl Model {
             None => Err(code::SESSION_EXPIRED),
             Some(session) if session.owner != origin => Err(code::SESSION_MOVED),
             // The disks were full.
-            Some(_) if refused > 0 => Err(code::SYSTEM_ERROR),
-            Some(_) if i32::from(kind) == op::MULTI => Ok(self.multi(&by, record)),
-            Some(_) => match Change::read(op_of(kind), &mut Reader::new(record)) {
-                Ok(Some(change)) => self.change(&by, &change, op_of(kind)),
+            Some(_) if rejected_replies > 0 => Err(code::SYSTEM_ERROR),
+            Some(_) if i32::from(kind) == op::MULTI => Ok(self.multi(&caller, record)),
+            Some(_) => match Change::read(opcode_of(kind), &mut Reader::new(record)) {
+                Ok(Some(change)) => self.apply_write(&caller, &change, opcode_of(kind)),
                 _ => Err(code::MARSHALLING_ERROR),
             },
         };
-        let reply = match done {
+        let reply = match result {
             Ok(body) => [&code::OK.to_be_bytes()[..], &body].concat(),
             Err(err) => err.to_be_bytes().to_vec(),
         };
-        let record = (refused == 0).then(|| hash128(record));
-        self.outcomes.insert(self.zxid, Outcome { session, kind, record, reply });
+        let record = (rejected_replies == 0).then(|| hash128(record));
+        self.outcomes.insert(self.zxid, Outcome { session, kind, record_hash: record, reply });
     }
 
     /// Applies a multi atomically. A rollback removes the versions that have this command's zxid.
-    fn multi(&mut self, by: &By<'_>, record: &[u8]) -> Vec<u8> {
-        let parts = Parts::new(record).filter_map(|part| match part {
-            Ok(Part::Change(change)) => Some(change),
+    fn multi(&mut self, caller: &Caller<'_>, record: &[u8]) -> Vec<u8> {
+        let parts = MultiOps::new(record).filter_map(|part| match part {
+            Ok(MultiOp::Change(change)) => Some(change),
             _ => None,
         });
         let parts: Vec<Change<'_>> = parts.collect();
         let mut out = Vec::new();
-        for (at, change) in parts.iter().enumerate() {
-            let shown = multi::code_of(change);
-            match self.change(by, change, shown) {
+        for (index, change) in parts.iter().enumerate() {
+            let reply_op = multi::result_opcode(change);
+            match self.apply_write(caller, change, reply_op) {
                 Ok(body) => {
-                    multi::header(shown, code::OK, &mut out);
+                    multi::write_header(reply_op, code::OK, &mut out);
                     out.extend_from_slice(&body);
                 }
                 Err(err) => {
-                    self.failed += 1;
-                    std::mem::take(&mut self.written).iter().for_each(|path| self.take_back(path));
-                    self.fresh.clear();
+                    self.failed_multis += 1;
+                    std::mem::take(&mut self.written_paths).iter().for_each(|path| self.undo(path));
+                    self.pending_events.clear();
                     out.clear();
-                    (0..at).for_each(|_| multi::failure(code::OK, &mut out));
-                    multi::failure(err, &mut out);
-                    parts[at + 1..]
+                    (0..index).for_each(|_| multi::write_error(code::OK, &mut out));
+                    multi::write_error(err, &mut out);
+                    parts[index + 1..]
                         .iter()
-                        .for_each(|_| multi::failure(code::RUNTIME_INCONSISTENCY, &mut out));
+                        .for_each(|_| multi::write_error(code::RUNTIME_INCONSISTENCY, &mut out));
                     break;
                 }
             }
         }
-        multi::end(&mut out);
+        multi::write_end(&mut out);
         out
     }
 
-    /// `shown` is the opcode that determines the format of the reply.
-    fn change(&mut self, by: &By<'_>, change: &Change<'_>, shown: i32) -> Done {
+    /// Applies one change. `reply_op` is the opcode that determines the format of the reply.
+    fn apply_write(&mut self, caller: &Caller<'_>, change: &Change<'_>, reply_op: i32) -> OpResult {
         match change {
-            Change::Create(create) => self.create(by, create, shown),
-            Change::Delete(delete) => self.delete(by, delete),
-            Change::SetData(set) => self.set_data(by, set),
-            Change::SetAcl(set) => self.set_acl(by, set),
-            Change::Check(Versioned { path, version }) => {
+            Change::Create(create) => self.create(caller, create, reply_op),
+            Change::Delete(delete) => self.delete(caller, delete),
+            Change::SetData(set) => self.set_data(caller, set),
+            Change::SetAcl(set) => self.set_acl(caller, set),
+            Change::Check(VersionedPath { path, version }) => {
                 let node = self.node(path.unwrap_or_default())?;
-                allow(&node.list, perm::READ, by.ids)?;
-                expect(node.stat.version, *version).map(|()| Vec::new())
+                check_acl(&node.acl, perm::READ, caller.ids)?;
+                expect_version(node.stat.version, *version).map(|()| Vec::new())
             }
             Change::CheckAbsent(check) => {
-                absent(self.change(by, &Change::Check(*check), shown)).map(|()| Vec::new())
+                check_not_exists_result(self.apply_write(caller, &Change::Check(*check), reply_op))
+                    .map(|()| Vec::new())
             }
             Change::CheckStat(check, stat) => {
-                self.change(by, &Change::Check(*check), shown)?;
+                self.apply_write(caller, &Change::Check(*check), reply_op)?;
                 expect_stat(&self.node(check.path.unwrap_or_default())?.stat(), stat).map(|()| Vec::new())
             }
-            Change::TryDelete(delete) => tried(self.delete(by, delete)).map(|()| Vec::new()),
-            Change::DeleteTree(path, limit) => self.delete_tree(by, path.unwrap_or_default(), *limit),
+            Change::TryDelete(delete) => try_remove_result(self.delete(caller, delete)).map(|()| Vec::new()),
+            Change::DeleteTree(path, limit) => self.delete_tree(caller, path.unwrap_or_default(), *limit),
         }
     }
 
-    fn create(&mut self, by: &By<'_>, create: &Create<'_>, shown: i32) -> Done {
-        let mut list = Vec::new();
-        acl::fix_up(create.acl, by.ids, by.at.level, &mut list)?;
+    fn create(&mut self, caller: &Caller<'_>, create: &Create<'_>, reply_op: i32) -> OpResult {
+        let mut acl = Vec::new();
+        acl::normalize(create.acl, caller.ids, caller.ctx.level, &mut acl)?;
         let mut path = create.path.unwrap_or_default().to_vec();
         let parent = self.node(paths::split(&path).0)?;
-        allow(&parent.list, perm::CREATE, by.ids)?;
+        check_acl(&parent.acl, perm::CREATE, caller.ids)?;
         if matches!(create.flags, 2 | 3 | 6) {
-            path.extend_from_slice(format!("{:010}", parent.created).as_bytes());
+            path.extend_from_slice(format!("{:010}", parent.children_created).as_bytes());
         }
         let mut out = Vec::new();
         out.put_bytes(&path);
         if self.node(&path).is_ok() {
-            return if shown == op::CREATE_IF_NOT_EXISTS { Ok(out) } else { Err(code::NODE_EXISTS) };
+            return if reply_op == op::CREATE_IF_NOT_EXISTS { Ok(out) } else { Err(code::NODE_EXISTS) };
         }
-        if matches!(parent.kind, Kind::Ephemeral { .. }) {
+        if matches!(parent.kind, NodeKind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
         }
         self.check_quota(&path, create.data.map_or(0, <[u8]>::len) as i64, 1)?;
-        let (zxid, time) = (self.zxid as i64, by.at.wall_ms as i64);
+        let (zxid, time) = (self.zxid as i64, caller.ctx.wall_ms as i64);
         let (kind, ephemeral_owner) = match create.flags {
-            1 | 3 => (Kind::Ephemeral { session: by.session }, by.session as i64),
-            4 => (Kind::Container, 0),
-            5 | 6 => (Kind::Ttl { ms: create.ttl as u64, written: by.at.ticks }, 0),
-            _ => (Kind::Plain, 0),
+            1 | 3 => (NodeKind::Ephemeral { session: caller.session }, caller.session as i64),
+            4 => (NodeKind::Container, 0),
+            5 | 6 => (NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: caller.ctx.ticks }, 0),
+            _ => (NodeKind::Persistent, 0),
         };
         let stat = Stat {
             czxid: zxid,
@@ -417,24 +422,25 @@ impl Model {
             ephemeral_owner,
             ..Stat::default()
         };
-        let node = Node { stat, data: create.data.map(Into::into), list: list.into(), kind, created: 0 };
-        if !matches!(shown, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
+        let node =
+            Node { stat, data: create.data.map(Into::into), acl: acl.into(), kind, children_created: 0 };
+        if !matches!(reply_op, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
             node.stat().write(&mut out);
         }
-        self.tell(Watched::Data, event::CREATED, &path, &node.list);
+        self.add_event(WatchKind::Data, event::CREATED, &path, &node.acl);
         self.put(&path, Some(node));
-        self.count_child(&path, 1);
+        self.update_parent(&path, 1);
         Ok(out)
     }
 
-    fn delete(&mut self, by: &By<'_>, delete: &Versioned<'_>) -> Done {
+    fn delete(&mut self, caller: &Caller<'_>, delete: &VersionedPath<'_>) -> OpResult {
         let path = delete.path.unwrap_or_default();
-        if paths::is_special(path) {
+        if paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        allow(&self.node(paths::split(path).0)?.list, perm::DELETE, by.ids)?;
+        check_acl(&self.node(paths::split(path).0)?.acl, perm::DELETE, caller.ids)?;
         let node = self.node(path)?;
-        expect(node.stat.version, delete.version)?;
+        expect_version(node.stat.version, delete.version)?;
         if node.stat.num_children > 0 {
             return Err(code::NOT_EMPTY);
         }
@@ -443,46 +449,46 @@ impl Model {
     }
 
     fn unlink(&mut self, path: &[u8]) {
-        let list = self.node(path).expect("it is there").list;
-        self.tell(Watched::Data, event::DELETED, path, &list);
-        self.tell(Watched::Children, event::DELETED, path, &list);
+        let acl = self.node(path).expect("it is there").acl;
+        self.add_event(WatchKind::Data, event::DELETED, path, &acl);
+        self.add_event(WatchKind::Children, event::DELETED, path, &acl);
         self.put(path, None);
-        self.count_child(path, -1);
+        self.update_parent(path, -1);
     }
 
-    fn set_data(&mut self, by: &By<'_>, set: &SetData<'_>) -> Done {
+    fn set_data(&mut self, caller: &Caller<'_>, set: &SetData<'_>) -> OpResult {
         let path = set.path.unwrap_or_default();
         let mut node = self.node(path)?;
-        allow(&node.list, perm::WRITE, by.ids)?;
-        let more = set.data.map_or(0, <[u8]>::len) as i64 - node.data().len() as i64;
-        self.check_quota(path, more, 0)?;
-        expect(node.stat.version, set.version)?;
+        check_acl(&node.acl, perm::WRITE, caller.ids)?;
+        let size_delta = set.data.map_or(0, <[u8]>::len) as i64 - node.data().len() as i64;
+        self.check_quota(path, size_delta, 0)?;
+        expect_version(node.stat.version, set.version)?;
         node.stat.version += 1;
-        (node.stat.mzxid, node.stat.mtime) = (self.zxid as i64, by.at.wall_ms as i64);
+        (node.stat.mzxid, node.stat.mtime) = (self.zxid as i64, caller.ctx.wall_ms as i64);
         node.data = set.data.map(Into::into);
-        if let Kind::Ttl { written, .. } = &mut node.kind {
-            *written = by.at.ticks;
+        if let NodeKind::Ttl { written_at, .. } = &mut node.kind {
+            *written_at = caller.ctx.ticks;
         }
         self.replace(path, node, true)
     }
 
-    fn set_acl(&mut self, by: &By<'_>, set: &SetAcl<'_>) -> Done {
-        let mut list = Vec::new();
-        acl::fix_up(set.acl, by.ids, by.at.level, &mut list)?;
+    fn set_acl(&mut self, caller: &Caller<'_>, set: &SetAcl<'_>) -> OpResult {
+        let mut acl = Vec::new();
+        acl::normalize(set.acl, caller.ids, caller.ctx.level, &mut acl)?;
         let path = set.path.unwrap_or_default();
         let mut node = self.node(path)?;
-        allow(&node.list, perm::ADMIN, by.ids)?;
-        expect(node.stat.aversion, set.version)?;
+        check_acl(&node.acl, perm::ADMIN, caller.ids)?;
+        expect_version(node.stat.aversion, set.version)?;
         node.stat.aversion += 1;
-        node.list = list.into();
+        node.acl = acl.into();
         self.replace(path, node, false)
     }
 
-    fn replace(&mut self, path: &[u8], node: Node, told: bool) -> Done {
+    fn replace(&mut self, path: &[u8], node: Node, notify: bool) -> OpResult {
         let mut out = Vec::new();
         node.stat().write(&mut out);
-        if told {
-            self.tell(Watched::Data, event::DATA_CHANGED, path, &node.list);
+        if notify {
+            self.add_event(WatchKind::Data, event::DATA_CHANGED, path, &node.acl);
         }
         self.put(path, Some(node));
         Ok(out)
@@ -492,101 +498,119 @@ impl Model {
         if self.sessions.remove(&id).is_none() {
             return;
         }
-        let owned =
-            |path: &&[u8]| self.at(path, u64::MAX).is_some_and(|node| node.stat.ephemeral_owner as u64 == id);
-        let own: Vec<Vec<u8>> = self.paths().filter(owned).map(<[u8]>::to_vec).collect();
-        own.iter().for_each(|path| self.unlink(path));
+        let is_owned = |path: &&[u8]| {
+            self.node_at(path, u64::MAX).is_some_and(|node| node.stat.ephemeral_owner as u64 == id)
+        };
+        let ephemerals: Vec<Vec<u8>> = self.paths().filter(is_owned).map(<[u8]>::to_vec).collect();
+        ephemerals.iter().for_each(|path| self.unlink(path));
     }
 
-    fn configure(&mut self, at: &Stamp, text: &[u8]) {
+    fn apply_config(&mut self, ctx: &ApplyContext, text: &[u8]) {
         let path = b"/zookeeper/config";
         let mut node = self.node(path).expect("every tree has it");
         if node.data().strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version=")) {
             return;
         }
         node.data = Some([text, format!("version={:x}", self.zxid).as_bytes()].concat().into());
-        (node.stat.version, node.stat.mzxid, node.stat.mtime) = (-1, self.zxid as i64, at.wall_ms as i64);
+        (node.stat.version, node.stat.mzxid, node.stat.mtime) = (-1, self.zxid as i64, ctx.wall_ms as i64);
         let _ = self.replace(path, node, true);
     }
 
     // Reads.
 
-    /// Answers a query from the state at `zxid`. Returns the error code and the body.
+    /// Executes a query against the state at `zxid`. Returns the error code and the body.
     pub fn read(&self, query: &[u8], zxid: u64) -> Vec<u8> {
         let mut out = code::OK.to_be_bytes().to_vec();
-        match self.answer(query, zxid, &mut out) {
+        match self.execute_query(query, zxid, &mut out) {
             Ok(Ok(())) => out,
             Ok(Err(err)) => err.to_be_bytes().to_vec(),
             Err(_) => code::MARSHALLING_ERROR.to_be_bytes().to_vec(),
         }
     }
 
-    fn answer(&self, query: &[u8], zxid: u64, out: &mut Vec<u8>) -> Result<Result<(), i32>, Malformed> {
-        let (session, rest) = query.split_first_chunk::<8>().ok_or(Malformed::Short)?;
-        let (ids, rest) = Ids::take(rest).ok_or(Malformed::Short)?;
+    fn execute_query(
+        &self,
+        query: &[u8],
+        zxid: u64,
+        out: &mut Vec<u8>,
+    ) -> Result<Result<(), i32>, DecodeError> {
+        let (session, rest) = query.split_first_chunk::<8>().ok_or(DecodeError::Truncated)?;
+        let (ids, rest) = AuthIds::take(rest).ok_or(DecodeError::Truncated)?;
         let mut reader = Reader::new(rest);
-        let code = reader.i32()?;
+        let opcode = reader.i32()?;
         let path = reader.bytes()?.unwrap_or_default();
-        if code == op::SYNC {
+        if opcode == op::SYNC {
             out.put_bytes(path);
             return Ok(Ok(()));
         }
-        if code == op::GET_EPHEMERALS {
-            let owned = |node: &Rc<Node>| node.stat.ephemeral_owner == i64::from_be_bytes(*session);
-            let own = self.nodes.keys().filter(|path| self.at(path, zxid).is_some_and(owned));
-            let own: Vec<&Vec<u8>> = own.filter(|own| own.starts_with(path)).collect();
-            out.put_i32(own.len() as i32);
-            own.iter().for_each(|path| out.put_bytes(path));
+        if opcode == op::GET_EPHEMERALS {
+            let is_owned = |node: &Rc<Node>| node.stat.ephemeral_owner == i64::from_be_bytes(*session);
+            let ephemerals = self.nodes.keys().filter(|path| self.node_at(path, zxid).is_some_and(is_owned));
+            let ephemerals: Vec<&Vec<u8>> =
+                ephemerals.filter(|ephemerals| ephemerals.starts_with(path)).collect();
+            out.put_i32(ephemerals.len() as i32);
+            ephemerals.iter().for_each(|path| out.put_bytes(path));
             return Ok(Ok(()));
         }
-        let Some(node) = self.at(path, zxid) else { return Ok(Err(code::NO_NODE)) };
-        let perms = if code == op::GET_ACL { perm::READ | perm::ADMIN } else { perm::READ };
-        if let Err(err) = allow(&node.list, perms, ids) {
+        let Some(node) = self.node_at(path, zxid) else { return Ok(Err(code::NO_NODE)) };
+        let perms = if opcode == op::GET_ACL { perm::READ | perm::ADMIN } else { perm::READ };
+        if let Err(err) = check_acl(&node.acl, perms, ids) {
             return Ok(Err(err));
         }
-        let below = || {
+        let descendants = || {
             self.nodes
-                .range(under(path))
+                .range(descendant_range(path))
                 .map(|(path, _)| &path[..])
-                .filter(|path| self.at(path, zxid).is_some())
+                .filter(|path| self.node_at(path, zxid).is_some())
         };
-        match code {
+        match opcode {
             op::GET_DATA => out.put_nullable(node.data.as_deref()),
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let names =
-                    below().map(|child| &child[key(path).len() + 1..]).filter(|name| !name.contains(&b'/'));
+                let names = descendants()
+                    .map(|child| &child[key(path).len() + 1..])
+                    .filter(|name| !name.contains(&b'/'));
                 let names: Vec<&[u8]> = names.collect();
                 out.put_i32(names.len() as i32);
                 names.iter().for_each(|name| out.put_bytes(name));
             }
-            op::GET_ACL if acl::allows(&node.list, perm::ADMIN, ids) => out.extend_from_slice(&node.list),
-            op::GET_ACL => acl::write_masked(&node.list, out),
-            op::GET_ALL_CHILDREN_NUMBER => out.put_i32(below().count() as i32),
+            op::GET_ACL if acl::allows(&node.acl, perm::ADMIN, ids) => out.extend_from_slice(&node.acl),
+            op::GET_ACL => acl::write_masked(&node.acl, out),
+            op::GET_ALL_CHILDREN_NUMBER => out.put_i32(descendants().count() as i32),
             _ => {}
         }
-        if !matches!(code, op::GET_CHILDREN | op::GET_ALL_CHILDREN_NUMBER) {
+        if !matches!(opcode, op::GET_CHILDREN | op::GET_ALL_CHILDREN_NUMBER) {
             node.stat().write(out);
         }
         Ok(Ok(()))
     }
 
-    /// The event that a watch set at `since` receives when it is restored at `zxid`. `exists` marks a watch on a missing znode.
-    /// For a znode that `ids` may not read, only a deletion is reported.
-    pub fn missed(&self, on: Watched, exists: bool, path: &[u8], since: u64, zxid: u64, ids: Ids<'_>) -> u8 {
-        match (on, self.at(path, zxid)) {
-            (_, Some(node)) if !acl::allows(&node.list, perm::READ, ids) => event::NONE,
-            (Watched::Below, _) => event::NONE,
+    /// The event that a watch set at `since_zxid` receives when it is restored at `zxid`. `exists` marks a watch on a missing
+    /// znode. For a znode that `ids` may not read, only a deletion is reported.
+    pub fn missed_event(
+        &self,
+        watch_kind: WatchKind,
+        exists: bool,
+        path: &[u8],
+        since_zxid: u64,
+        zxid: u64,
+        ids: AuthIds<'_>,
+    ) -> u8 {
+        match (watch_kind, self.node_at(path, zxid)) {
+            (_, Some(node)) if !acl::allows(&node.acl, perm::READ, ids) => event::NONE,
+            (WatchKind::Recursive, _) => event::NONE,
             (_, Some(_)) if exists => event::CREATED,
             (_, None) if exists => event::NONE,
             (_, None) => event::DELETED,
-            (Watched::Data, Some(node)) if node.stat.mzxid > since as i64 => event::DATA_CHANGED,
-            (Watched::Children, Some(node)) if node.stat.pzxid > since as i64 => event::CHILDREN_CHANGED,
+            (WatchKind::Data, Some(node)) if node.stat.mzxid > since_zxid as i64 => event::DATA_CHANGED,
+            (WatchKind::Children, Some(node)) if node.stat.pzxid > since_zxid as i64 => {
+                event::CHILDREN_CHANGED
+            }
             _ => event::NONE,
         }
     }
 
     /// All events so far for this watch target and path.
-    pub fn events(&self, on: Watched, path: &[u8]) -> &[Rc<Event>] {
-        self.events.get(&(on, path.into())).map_or(&[], |events| events)
+    pub fn events(&self, watch_kind: WatchKind, path: &[u8]) -> &[Rc<Event>] {
+        self.events.get(&(watch_kind, path.into())).map_or(&[], |events| events)
     }
 }

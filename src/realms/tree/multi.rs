@@ -4,140 +4,140 @@ use quorate_base::planted::{self, Bug};
 
 use super::Tree;
 use super::acl;
-use super::apply::Request;
+use super::apply::RequestContext;
+use super::execution::Task;
 use super::jute::Write;
-use super::keeper::Pruning;
-use super::ops::{Change, Part, Parts, code, op};
-use super::run::Task;
+use super::keeper::SubtreeDeletion;
+use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::{quota, work};
 use crate::Effects;
 use crate::machine::LIMITS_LEVEL;
 
 /// The progress of a multi.
-pub struct Multi {
+pub struct MultiState {
     /// The number of record bytes already executed. `count` is the number of parts in them.
-    pub(super) done: usize,
+    pub(super) offset: usize,
     count: i32,
     /// The index, error code and path of the part that failed.
     failed: Option<(i32, i32, Vec<u8>)>,
-    /// Where results and changes begin.
-    results: usize,
-    events: usize,
+    /// The offset of the multi's results in the reply. `events_offset` is the offset of its events in the changes.
+    results_offset: usize,
+    events_offset: usize,
     /// The progress of the current part, if it deletes a subtree.
-    pruning: Pruning,
-    /// The work of the earlier turns.
+    deletion: SubtreeDeletion,
+    /// The work done in earlier turns.
     work: u64,
 }
 
 impl Tree {
-    /// Starts a multi. The reply header says OK even if a part fails. The results carry the errors.
-    pub fn multi(&mut self, record: &[u8], effects: &mut Effects) {
+    /// Starts a multi. The reply header reports OK even if a part fails, because the individual results carry the errors.
+    pub fn start_multi(&mut self, record: &[u8], effects: &mut Effects) {
         effects.reply.put_i64(self.zxid as i64);
-        if Parts::check(record) != Ok(false) {
+        if MultiOps::check(record) != Ok(false) {
             return effects.reply.put_i32(code::MARSHALLING_ERROR);
         }
         effects.reply.put_i32(code::OK);
-        let (results, events) = (effects.reply.len(), effects.changes.len());
-        self.store.begin();
-        self.task = Task::Multi(Multi {
-            done: 0,
+        let (results_offset, events_offset) = (effects.reply.len(), effects.changes.len());
+        self.store.begin_txn();
+        self.task = Task::Multi(MultiState {
+            offset: 0,
             count: 0,
             failed: None,
-            results,
-            events,
-            pruning: Pruning::default(),
+            results_offset,
+            events_offset,
+            deletion: SubtreeDeletion::default(),
             work: 0,
         });
     }
 
     /// Executes as many parts as the turn allows. Returns true when the multi has finished.
-    pub(super) fn multi_on(
+    pub(super) fn multi_step(
         &mut self,
-        request: &Request<'_>,
+        request: &RequestContext<'_>,
         record: &[u8],
-        multi: &mut Multi,
+        multi: &mut MultiState,
         effects: &mut Effects,
     ) -> bool {
-        let mut parts = Parts::new(&record[multi.done..]);
-        // Reads between two turns also move the meter, and must not count.
+        let mut parts = MultiOps::new(&record[multi.offset..]);
+        // Reads between turns also advance the work meter. Exclude them, because they differ between replicas.
         let start = self.store.work.read().wrapping_sub(multi.work);
         let is_limited = request.level >= LIMITS_LEVEL;
         while multi.failed.is_none() {
             // Finish counting quota usage first, so that each part sees the effect of the previous one.
-            if self.store.is_tired() || !quota::count_on(&mut self.store) {
+            if self.store.is_budget_exhausted() || !quota::count_step(&mut self.store) {
                 multi.work = self.store.work.since(start);
                 return false;
             }
             let Some(part) = parts.next() else { break };
-            let Ok(Part::Change(change)) = part else { unreachable!("checked when it began") };
+            let Ok(MultiOp::Change(change)) = part else { unreachable!("checked when it began") };
             if matches!(change, Change::DeleteTree(..)) {
                 // The last part is never rolled back.
-                multi.pruning.is_last = Parts::new(parts.rest()).next().is_none();
-                multi.pruning.is_limited = is_limited && !multi.pruning.is_last;
+                multi.deletion.is_last = MultiOps::new(parts.rest()).next().is_none();
+                multi.deletion.is_limited = is_limited && !multi.deletion.is_last;
             }
-            let is_too_much =
-                is_limited && !multi.pruning.has_begun && self.store.work.since(start) > work::MULTI_MAX;
-            let outcome = match is_too_much {
+            let is_over_limit =
+                is_limited && !multi.deletion.has_started && self.store.work.since(start) > work::MULTI_MAX;
+            let outcome = match is_over_limit {
                 true => Some(Err(code::BAD_ARGUMENTS)),
-                false => self.change(request, &change, &mut multi.pruning, &mut effects.changes),
+                false => self.apply_write(request, &change, &mut multi.deletion, &mut effects.changes),
             };
             let Some(outcome) = outcome else {
                 multi.work = self.store.work.since(start);
                 return false;
             };
             match outcome {
-                Ok(_) if !effects.is_wanted() => {}
-                Ok(done) => {
-                    let code = code_of(&change);
-                    header(code, code::OK, &mut effects.reply);
-                    self.write_done(code, &done, &mut effects.reply);
+                Ok(_) if !effects.needs_reply() => {}
+                Ok(result) => {
+                    let opcode = result_opcode(&change);
+                    write_header(opcode, code::OK, &mut effects.reply);
+                    self.write_result(opcode, &result, &mut effects.reply);
                 }
                 Err(err) => {
                     multi.failed = Some((multi.count, err, change.path().unwrap_or_default().to_vec()))
                 }
             }
             multi.count += 1;
-            multi.done = record.len() - parts.rest().len();
+            multi.offset = record.len() - parts.rest().len();
         }
-        if !self.store.end(multi.failed.is_some()) {
+        if !self.store.end_txn(multi.failed.is_some()) {
             return false;
         }
-        let Some((culprit, err, path)) = &multi.failed else {
-            end(&mut effects.reply);
+        let Some((failed_index, err, path)) = &multi.failed else {
+            write_end(&mut effects.reply);
             return true;
         };
         if !planted::is(Bug::TellFailedMulti) {
-            effects.changes.truncate(multi.events);
+            effects.changes.truncate(multi.events_offset);
         }
-        effects.reply.truncate(multi.results - 4);
-        write_failed(multi.count + parts.count() as i32, *culprit, *err, path, &mut effects.reply);
+        effects.reply.truncate(multi.results_offset - 4);
+        write_failed(multi.count + parts.count() as i32, *failed_index, *err, path, &mut effects.reply);
         true
     }
 }
 
-/// Writes the error code and the results of a multi with `count` parts, of which the one at index `culprit` has failed.
-pub(super) fn write_failed(count: i32, culprit: i32, err: i32, path: &[u8], out: &mut Vec<u8>) {
+/// Writes the error code and the results of a multi with `count` parts, of which the one at index `failed_index` has failed.
+pub(super) fn write_failed(count: i32, failed_index: i32, err: i32, path: &[u8], out: &mut Vec<u8>) {
     if err == code::MARSHALLING_ERROR {
         // ZooKeeper fails the whole request in this case, without results for the parts.
         return out.put_i32(err);
     }
     out.put_i32(code::OK);
-    for at in 0..count {
-        let err = match at {
-            _ if at < culprit => code::OK,
-            _ if at == culprit => err,
+    for index in 0..count {
+        let err = match index {
+            _ if index < failed_index => code::OK,
+            _ if index == failed_index => err,
             _ => code::RUNTIME_INCONSISTENCY,
         };
-        failure(err, out);
+        write_error(err, out);
     }
-    end(out);
+    write_end(out);
     if err == code::NO_AUTH {
-        acl::note(path, out);
+        acl::append_denied_path(path, out);
     }
 }
 
 /// The type code of a successful result. Every create except the plain one returns a Stat.
-pub fn code_of(change: &Change<'_>) -> i32 {
+pub fn result_opcode(change: &Change<'_>) -> i32 {
     match change {
         // A plain `create` with container or TTL flags responds like `createContainer` or `createTTL`.
         Change::Create(create) if create.op == op::CREATE && create.flags < 4 => op::CREATE,
@@ -154,18 +154,18 @@ pub fn code_of(change: &Change<'_>) -> i32 {
     }
 }
 
-pub fn header(code: i32, err: i32, out: &mut Vec<u8>) {
-    out.put_i32(code);
+pub fn write_header(opcode: i32, err: i32, out: &mut Vec<u8>) {
+    out.put_i32(opcode);
     out.put_bool(false);
     out.put_i32(err);
 }
 
-pub fn failure(err: i32, out: &mut Vec<u8>) {
-    header(op::ERROR, err, out);
+pub fn write_error(err: i32, out: &mut Vec<u8>) {
+    write_header(op::ERROR, err, out);
     out.put_i32(err);
 }
 
-pub fn end(out: &mut Vec<u8>) {
+pub fn write_end(out: &mut Vec<u8>) {
     out.put_i32(-1);
     out.put_bool(true);
     out.put_i32(-1);

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  0 kind u8 | 1 null u8 | 2 zero u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
-//! 48 created u64 | 56 version i32 | 60 aversion i32 | 64 children u32
+//! 48 children_created u64 | 56 version i32 | 60 aversion i32 | 64 children u32
 //! 68 ephemeral: session u64; TTL: milliseconds u64, cluster time of the last write u64
 //!    data
 //! ```
-//! Numbers are little-endian. `created` counts the children ever created. It supplies the suffix of sequential names and, with
+//! Numbers are little-endian. `children_created` counts the children ever created. It supplies the suffix of sequential names and, with
 //! `children`, the cversion that clients see. It has 64 bits, so suffixes grow longer where ZooKeeper's 32-bit counter would
 //! overflow.
 
@@ -14,48 +14,48 @@ use quorate_base::Nanos;
 
 use super::jute::Stat;
 
-const FIXED: usize = 68;
+const FIXED_BYTES: usize = 68;
 
 /// The lifetime of a znode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum NodeKind {
     /// Exists until a client deletes it.
-    Plain,
+    Persistent,
     /// Exists until its session ends.
     Ephemeral { session: u64 },
     /// Removed after its last child is deleted.
     Container,
-    /// Removed if it has no children and has not been written for `ms` milliseconds.
-    Ttl { ms: u64, written: Nanos },
+    /// Removed if it has no children and has not been written for `ttl_ms` milliseconds.
+    Ttl { ttl_ms: u64, written_at: Nanos },
 }
 
-impl Kind {
-    fn tail(self) -> usize {
+impl NodeKind {
+    fn extra_bytes(self) -> usize {
         match self {
-            Kind::Plain | Kind::Container => 0,
-            Kind::Ephemeral { .. } => 8,
-            Kind::Ttl { .. } => 16,
+            NodeKind::Persistent | NodeKind::Container => 0,
+            NodeKind::Ephemeral { .. } => 8,
+            NodeKind::Ttl { .. } => 16,
         }
     }
 }
 
-/// A record, borrowed from the store.
+/// A znode's record, borrowed from the store.
 #[derive(Clone, Copy)]
 pub struct Node<'a>(&'a [u8]);
 
 /// A mutable copy of a record's fields, without the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
-    pub kind: Kind,
-    /// The number of the znode's ACL in the ACL table.
+pub struct NodeMeta {
+    pub kind: NodeKind,
+    /// The id of the znode's ACL in the ACL table.
     pub acl: u32,
     pub czxid: u64,
     pub mzxid: u64,
     pub pzxid: u64,
     pub ctime: u64,
     pub mtime: u64,
-    /// Children ever created.
-    pub created: u64,
+    /// The number of children ever created.
+    pub children_created: u64,
     pub version: i32,
     pub aversion: i32,
     pub children: u32,
@@ -63,35 +63,38 @@ pub struct Head {
 
 impl<'a> Node<'a> {
     pub fn new(record: &'a [u8]) -> Node<'a> {
-        debug_assert!(record.len() >= FIXED);
+        debug_assert!(record.len() >= FIXED_BYTES);
         Node(record)
     }
 
     /// Like `new`, but validates the record. Used for records from a snapshot.
-    pub fn checked(record: &'a [u8]) -> Option<Node<'a>> {
-        let tail = match record.first()? {
+    pub fn try_new(record: &'a [u8]) -> Option<Node<'a>> {
+        let extra_bytes = match record.first()? {
             0 | 2 => 0,
             1 => 8,
             3 => 16,
             _ => return None,
         };
-        (record.len() >= FIXED + tail).then_some(Node(record))
+        (record.len() >= FIXED_BYTES + extra_bytes).then_some(Node(record))
     }
 
-    fn u64_at(self, at: usize) -> u64 {
-        u64::from_le_bytes(self.0[at..at + 8].try_into().unwrap())
+    fn u64_at(self, offset: usize) -> u64 {
+        u64::from_le_bytes(self.0[offset..offset + 8].try_into().unwrap())
     }
 
-    fn u32_at(self, at: usize) -> u32 {
-        u32::from_le_bytes(self.0[at..at + 4].try_into().unwrap())
+    fn u32_at(self, offset: usize) -> u32 {
+        u32::from_le_bytes(self.0[offset..offset + 4].try_into().unwrap())
     }
 
-    pub fn kind(self) -> Kind {
+    pub fn kind(self) -> NodeKind {
         match self.0[0] {
-            0 => Kind::Plain,
-            1 => Kind::Ephemeral { session: self.u64_at(FIXED) },
-            2 => Kind::Container,
-            3 => Kind::Ttl { ms: self.u64_at(FIXED), written: Nanos(self.u64_at(FIXED + 8)) },
+            0 => NodeKind::Persistent,
+            1 => NodeKind::Ephemeral { session: self.u64_at(FIXED_BYTES) },
+            2 => NodeKind::Container,
+            3 => NodeKind::Ttl {
+                ttl_ms: self.u64_at(FIXED_BYTES),
+                written_at: Nanos(self.u64_at(FIXED_BYTES + 8)),
+            },
             kind => unreachable!("no node is of kind {kind}"),
         }
     }
@@ -104,8 +107,8 @@ impl<'a> Node<'a> {
         self.u32_at(64)
     }
 
-    pub fn head(self) -> Head {
-        Head {
+    pub fn meta(self) -> NodeMeta {
+        NodeMeta {
             kind: self.kind(),
             acl: self.acl(),
             czxid: self.u64_at(8),
@@ -113,7 +116,7 @@ impl<'a> Node<'a> {
             pzxid: self.u64_at(24),
             ctime: self.u64_at(32),
             mtime: self.u64_at(40),
-            created: self.u64_at(48),
+            children_created: self.u64_at(48),
             version: self.u32_at(56) as i32,
             aversion: self.u32_at(60) as i32,
             children: self.children(),
@@ -121,15 +124,15 @@ impl<'a> Node<'a> {
     }
 
     pub fn data(self) -> Option<&'a [u8]> {
-        (self.0[1] == 0).then(|| &self.0[FIXED + self.kind().tail()..])
+        (self.0[1] == 0).then(|| &self.0[FIXED_BYTES + self.kind().extra_bytes()..])
     }
 
     pub fn stat(self) -> Stat {
-        self.head().stat(self.data())
+        self.meta().stat(self.data())
     }
 }
 
-impl Head {
+impl NodeMeta {
     pub fn stat(&self, data: Option<&[u8]>) -> Stat {
         Stat {
             czxid: self.czxid as i64,
@@ -137,10 +140,11 @@ impl Head {
             ctime: self.ctime as i64,
             mtime: self.mtime as i64,
             version: self.version,
-            cversion: (self.created as i32).wrapping_mul(2).wrapping_sub(self.children as i32),
+            // Creations plus deletions, where deletions = creations - current children.
+            cversion: (self.children_created as i32).wrapping_mul(2).wrapping_sub(self.children as i32),
             aversion: self.aversion,
             ephemeral_owner: match self.kind {
-                Kind::Ephemeral { session } => session as i64,
+                NodeKind::Ephemeral { session } => session as i64,
                 _ => 0,
             },
             data_length: data.map_or(0, <[u8]>::len) as i32,
@@ -152,35 +156,35 @@ impl Head {
     /// Encodes the record into `out`, replacing its contents.
     pub fn write(&self, data: Option<&[u8]>, out: &mut Vec<u8>) {
         out.clear();
-        let mut fixed = [0; FIXED];
+        let mut fixed = [0; FIXED_BYTES];
         fixed[0] = match self.kind {
-            Kind::Plain => 0,
-            Kind::Ephemeral { .. } => 1,
-            Kind::Container => 2,
-            Kind::Ttl { .. } => 3,
+            NodeKind::Persistent => 0,
+            NodeKind::Ephemeral { .. } => 1,
+            NodeKind::Container => 2,
+            NodeKind::Ttl { .. } => 3,
         };
         fixed[1] = data.is_none().into();
         fixed[4..8].copy_from_slice(&self.acl.to_le_bytes());
-        for (at, value) in [
+        for (offset, value) in [
             (8, self.czxid),
             (16, self.mzxid),
             (24, self.pzxid),
             (32, self.ctime),
             (40, self.mtime),
-            (48, self.created),
+            (48, self.children_created),
         ] {
-            fixed[at..at + 8].copy_from_slice(&value.to_le_bytes());
+            fixed[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
         }
         fixed[56..60].copy_from_slice(&self.version.to_le_bytes());
         fixed[60..64].copy_from_slice(&self.aversion.to_le_bytes());
         fixed[64..68].copy_from_slice(&self.children.to_le_bytes());
         out.extend_from_slice(&fixed);
         match self.kind {
-            Kind::Plain | Kind::Container => {}
-            Kind::Ephemeral { session } => out.extend_from_slice(&session.to_le_bytes()),
-            Kind::Ttl { ms, written } => {
-                out.extend_from_slice(&ms.to_le_bytes());
-                out.extend_from_slice(&written.0.to_le_bytes());
+            NodeKind::Persistent | NodeKind::Container => {}
+            NodeKind::Ephemeral { session } => out.extend_from_slice(&session.to_le_bytes()),
+            NodeKind::Ttl { ttl_ms, written_at } => {
+                out.extend_from_slice(&ttl_ms.to_le_bytes());
+                out.extend_from_slice(&written_at.0.to_le_bytes());
             }
         }
         out.extend_from_slice(data.unwrap_or_default());
@@ -194,14 +198,14 @@ mod tests {
     #[test]
     fn a_record_keeps_every_field_of_every_kind() {
         let kinds = [
-            Kind::Plain,
-            Kind::Ephemeral { session: 0x0100_0000_0000_0007 },
-            Kind::Container,
-            Kind::Ttl { ms: 5000, written: Nanos(77) },
+            NodeKind::Persistent,
+            NodeKind::Ephemeral { session: 0x0100_0000_0000_0007 },
+            NodeKind::Container,
+            NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(77) },
         ];
         for kind in kinds {
             for data in [None, Some(&b""[..]), Some(&b"some data"[..])] {
-                let head = Head {
+                let meta = NodeMeta {
                     kind,
                     acl: 9,
                     czxid: 1,
@@ -209,15 +213,15 @@ mod tests {
                     pzxid: 3,
                     ctime: 4,
                     mtime: 5,
-                    created: 6,
+                    children_created: 6,
                     version: 7,
                     aversion: -8,
                     children: 2,
                 };
                 let mut record = Vec::new();
-                head.write(data, &mut record);
+                meta.write(data, &mut record);
                 let node = Node::new(&record);
-                assert_eq!((node.head(), node.data()), (head, data));
+                assert_eq!((node.meta(), node.data()), (meta, data));
                 assert_eq!(node.stat().cversion, 10);
             }
         }

@@ -1,8 +1,8 @@
 //! Operation codes and the request records that the realm executes, as clients send them.
 
-use super::acl::Ids;
-use super::jute::{Malformed, Reader, Result, Stat};
-use super::keeper::Listing;
+use super::acl::AuthIds;
+use super::jute::{DecodeError, Reader, Result, Stat};
+use super::keeper::ListRequest;
 
 macro_rules! ops {
     ($($(#[$doc:meta])* $name:ident = $code:literal $text:literal,)*) => {
@@ -50,7 +50,7 @@ ops! {
     SET_WATCHES2 = 105 "setWatches2",
     ADD_WATCH = 106 "addWatch",
     WHO_AM_I = 107 "whoAmI",
-    /// This and the next seven are ClickHouse Keeper's: see `keeper`.
+    /// Opcodes 500 to 507 are ClickHouse Keeper extensions. See the `keeper` module.
     FILTERED_LIST = 500 "filteredList",
     CHECK_NOT_EXISTS = 501 "checkNotExists",
     CREATE_IF_NOT_EXISTS = 502 "createIfNotExists",
@@ -62,21 +62,22 @@ ops! {
     CLOSE_SESSION = -11 "closeSession",
     /// Clients never send this code. They open sessions with a handshake.
     OPEN_SESSION = -10 "createSession",
-    /// Ends a multi; the type of a failed result in its reply.
+    /// Marks the end of a multi, or a failed result in a multi's reply.
     ERROR = -1 "error",
 }
 
-/// The opcode of a client's command. Its kind is the lowest byte of the opcode.
-pub fn op_of(kind: u8) -> i32 {
-    let of_keeper = i32::from(kind) + 256;
-    if (op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).contains(&of_keeper) { of_keeper } else { kind.into() }
+/// Recovers a client's opcode from a command kind, which holds only the opcode's lowest byte.
+pub fn opcode_of(kind: u8) -> i32 {
+    let keeper_op = i32::from(kind) + 256;
+    if (op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).contains(&keeper_op) { keeper_op } else { kind.into() }
 }
 
 /// The kinds of commands that only the server generates.
 pub mod kind {
-    /// Payload: timeout in ms, i32, and the flag of `Session::has_secret` if it is set. The reply is the new session's id and timeout.
+    /// Opens a session. Payload: the timeout in ms (i32), followed by a flag if `Session::has_secret` is set. The reply holds the
+    /// new session's id and timeout.
     pub const OPEN_SESSION: u8 = 200;
-    /// A session moves to the envelope's origin. Payload: session id, then as for `OPEN_SESSION`.
+    /// Moves a session to the envelope's origin. Payload: the session id, followed by the payload of `OPEN_SESSION`.
     pub const ATTACH_SESSION: u8 = 201;
     /// Closes the envelope's session at its client's request. No payload.
     pub const CLOSE_SESSION: u8 = 202;
@@ -84,17 +85,17 @@ pub mod kind {
     pub const EXPIRE_SESSION: u8 = 203;
     /// Removes a container or TTL znode that is due. Payload: path.
     pub const REAP: u8 = 204;
-    /// The text of `/zookeeper/config`, after a change of the cluster's members. Payload: the text without its
-    /// last line, which `apply` adds.
+    /// Updates `/zookeeper/config` after a membership change. Payload: the text without the final version line, which
+    /// `apply_config` adds.
     pub const CONFIG: u8 = 205;
     /// Changes the realm's settings. Payload: `Settings` as a byte.
     pub const SETTINGS: u8 = 206;
     /// Announces the client address of the origin's node for `/zookeeper/config`. Payload: the address as text.
     pub const ANNOUNCE: u8 = 207;
     /// Upgrades the envelope's local session to a replicated one. Payload: as for `OPEN_SESSION`.
-    pub const RAISE_SESSION: u8 = 208;
-    /// Sets the secret for session passwords, unless there is one. Payload: 32 random bytes. The reply is the secret in force.
-    /// Needs `LIMITS_LEVEL`.
+    pub const UPGRADE_SESSION: u8 = 208;
+    /// Sets the secret for session passwords, unless it is already set. Payload: 32 random bytes. The reply holds the current
+    /// secret. Requires `LIMITS_LEVEL`.
     pub const SECRET: u8 = 209;
 }
 
@@ -128,21 +129,22 @@ pub mod code {
     pub const THROTTLED: i32 = -127;
 }
 
-/// Whether a client's command can make the tree larger: creating, setting, or a multi that does.
-pub fn adds(kind: u8, payload: &[u8]) -> bool {
+/// Whether a client's command can grow the tree, because it is or contains a create, `setData` or `setACL`.
+pub fn adds_data(kind: u8, payload: &[u8]) -> bool {
     use op::*;
-    let adds =
+    let is_growing =
         |change: &Change<'_>| matches!(change, Change::Create(_) | Change::SetData(_) | Change::SetAcl(_));
-    match op_of(kind) {
+    match opcode_of(kind) {
         CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | CREATE_IF_NOT_EXISTS | SET_DATA | SET_ACL => true,
-        MULTI => Ids::take(payload).is_some_and(|(_, record)| {
-            Parts::new(record).any(|part| matches!(part, Ok(Part::Change(change)) if adds(&change)))
+        MULTI => AuthIds::take(payload).is_some_and(|(_, record)| {
+            MultiOps::new(record)
+                .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_growing(&change)))
         }),
         _ => false,
     }
 }
 
-/// All forms of create.
+/// The request record of any create operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Create<'a> {
     /// The opcode, which determines the format of the reply.
@@ -152,13 +154,13 @@ pub struct Create<'a> {
     /// The encoded ACL vector, or `None` for null.
     pub acl: Option<&'a [u8]>,
     pub flags: i32,
-    /// -1 unless given.
+    /// The TTL in milliseconds, or -1 if the request has none.
     pub ttl: i64,
 }
 
-/// delete, check and setData name a node and the version that it must have (-1: any).
+/// The request record of `delete` and `check`: a path and the expected version, or -1 for any version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Versioned<'a> {
+pub struct VersionedPath<'a> {
     pub path: Option<&'a [u8]>,
     pub version: i32,
 }
@@ -177,9 +179,9 @@ pub struct SetAcl<'a> {
     pub version: i32,
 }
 
-/// exists, getData, getChildren: a path and whether to watch it.
+/// The request record of `exists`, `getData` and `getChildren`: a path and whether to watch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Watched<'a> {
+pub struct WatchedPath<'a> {
     pub path: Option<&'a [u8]>,
     pub watch: bool,
 }
@@ -188,34 +190,34 @@ pub struct Watched<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
     Create(Create<'a>),
-    Delete(Versioned<'a>),
+    Delete(VersionedPath<'a>),
     SetData(SetData<'a>),
     SetAcl(SetAcl<'a>),
-    Check(Versioned<'a>),
-    /// Fails if the znode exists in this version.
-    CheckAbsent(Versioned<'a>),
-    /// Also compares the fields of the Stat that are not -1.
-    CheckStat(Versioned<'a>, Stat),
-    /// Succeeds without an effect if the znode is missing, has another version or has children.
-    TryDelete(Versioned<'a>),
-    /// Deletes a znode and its descendants, unless they are more than this number.
+    Check(VersionedPath<'a>),
+    /// Fails if the znode exists with this version.
+    CheckAbsent(VersionedPath<'a>),
+    /// Like `Check`, but also compares the fields of the Stat that are not -1.
+    CheckStat(VersionedPath<'a>, Stat),
+    /// Like `Delete`, but succeeds without effect if the znode is missing, has another version or has children.
+    TryDelete(VersionedPath<'a>),
+    /// Deletes a znode and its descendants, unless their number exceeds the given limit.
     DeleteTree(Option<&'a [u8]>, u32),
 }
 
 impl<'a> Change<'a> {
-    /// Reads the record of `code` off `reader`; `None` for a code that changes nothing by itself.
-    pub fn read(code: i32, reader: &mut Reader<'a>) -> Result<Option<Change<'a>>> {
+    /// Decodes the request record for an opcode. Returns `None` if the opcode is not a single write or check.
+    pub fn read(opcode: i32, reader: &mut Reader<'a>) -> Result<Option<Change<'a>>> {
         let versioned =
-            |reader: &mut Reader<'a>| Ok(Versioned { path: reader.bytes()?, version: reader.i32()? });
-        Ok(Some(match code {
+            |reader: &mut Reader<'a>| Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? });
+        Ok(Some(match opcode {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
                 Change::Create(Create {
-                    op: code,
+                    op: opcode,
                     path: reader.bytes()?,
                     data: reader.bytes()?,
                     acl: reader.acl_vector()?,
                     flags: reader.i32()?,
-                    ttl: if code == op::CREATE_TTL { reader.i64()? } else { -1 },
+                    ttl: if opcode == op::CREATE_TTL { reader.i64()? } else { -1 },
                 })
             }
             op::DELETE => Change::Delete(versioned(reader)?),
@@ -253,54 +255,54 @@ impl<'a> Change<'a> {
     }
 }
 
-impl<'a> Watched<'a> {
-    pub fn read(reader: &mut Reader<'a>) -> Result<Watched<'a>> {
-        Ok(Watched { path: reader.bytes()?, watch: reader.bool()? })
+impl<'a> WatchedPath<'a> {
+    pub fn read(reader: &mut Reader<'a>) -> Result<WatchedPath<'a>> {
+        Ok(WatchedPath { path: reader.bytes()?, watch: reader.bool()? })
     }
 }
 
 /// One operation of a multi.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part<'a> {
+pub enum MultiOp<'a> {
     Change(Change<'a>),
-    GetData(Watched<'a>),
-    GetChildren(Watched<'a>),
-    /// Only Keeper's clients put these two into a multi.
-    Exists(Watched<'a>),
-    List(Listing<'a>),
+    GetData(WatchedPath<'a>),
+    GetChildren(WatchedPath<'a>),
+    /// Only Keeper clients use `Exists` and `List` in a multi.
+    Exists(WatchedPath<'a>),
+    List(ListRequest<'a>),
 }
 
-impl<'a> Part<'a> {
+impl<'a> MultiOp<'a> {
     pub fn path(&self) -> Option<&'a [u8]> {
         match self {
-            Part::Change(change) => change.path(),
-            Part::GetData(read) | Part::GetChildren(read) | Part::Exists(read) => read.path,
-            Part::List(listing) => listing.of.path,
+            MultiOp::Change(change) => change.path(),
+            MultiOp::GetData(read) | MultiOp::GetChildren(read) | MultiOp::Exists(read) => read.path,
+            MultiOp::List(listing) => listing.target.path,
         }
     }
 
     /// The opcode of the result.
-    pub fn code(&self) -> i32 {
+    pub fn opcode(&self) -> i32 {
         match self {
-            Part::Change(change) => super::multi::code_of(change),
-            Part::GetData(_) => op::GET_DATA,
-            Part::GetChildren(_) => op::GET_CHILDREN,
-            Part::Exists(_) => op::EXISTS,
-            Part::List(listing) => listing.op,
+            MultiOp::Change(change) => super::multi::result_opcode(change),
+            MultiOp::GetData(_) => op::GET_DATA,
+            MultiOp::GetChildren(_) => op::GET_CHILDREN,
+            MultiOp::Exists(_) => op::EXISTS,
+            MultiOp::List(listing) => listing.op,
         }
     }
 }
 
-/// Walks a multi's operations. It ends after the closing header, or after the first error.
-pub struct Parts<'a> {
+/// An iterator over a multi's operations. It ends at the closing header, or after the first error.
+pub struct MultiOps<'a> {
     reader: Reader<'a>,
-    reads: Option<bool>,
-    over: bool,
+    is_read: Option<bool>,
+    is_done: bool,
 }
 
-impl<'a> Parts<'a> {
-    pub fn new(record: &'a [u8]) -> Parts<'a> {
-        Parts { reader: Reader::new(record), reads: None, over: false }
+impl<'a> MultiOps<'a> {
+    pub fn new(record: &'a [u8]) -> MultiOps<'a> {
+        MultiOps { reader: Reader::new(record), is_read: None, is_done: false }
     }
 
     /// The unread bytes. Pass them to `new` to resume.
@@ -310,57 +312,57 @@ impl<'a> Parts<'a> {
 
     /// Validates a whole multi before any part is executed. Returns true if it contains only reads.
     pub fn check(record: &'a [u8]) -> Result<bool> {
-        let mut parts = Parts::new(record);
+        let mut parts = MultiOps::new(record);
         for part in &mut parts {
             part?;
         }
-        Ok(parts.reads == Some(true))
+        Ok(parts.is_read == Some(true))
     }
 
-    fn step(&mut self) -> Result<Option<Part<'a>>> {
-        let code = self.reader.i32()?;
+    fn parse_next(&mut self) -> Result<Option<MultiOp<'a>>> {
+        let opcode = self.reader.i32()?;
         let done = self.reader.bool()?;
         self.reader.i32()?;
         if done {
             return Ok(None);
         }
-        let part = match code {
-            op::GET_DATA => Part::GetData(Watched::read(&mut self.reader)?),
-            op::GET_CHILDREN => Part::GetChildren(Watched::read(&mut self.reader)?),
-            op::EXISTS => Part::Exists(Watched::read(&mut self.reader)?),
+        let part = match opcode {
+            op::GET_DATA => MultiOp::GetData(WatchedPath::read(&mut self.reader)?),
+            op::GET_CHILDREN => MultiOp::GetChildren(WatchedPath::read(&mut self.reader)?),
+            op::EXISTS => MultiOp::Exists(WatchedPath::read(&mut self.reader)?),
             op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                Part::List(Listing::read(code, &mut self.reader)?)
+                MultiOp::List(ListRequest::read(opcode, &mut self.reader)?)
             }
-            op::SET_ACL => return Err(Malformed::Multi(code)),
-            _ => match Change::read(code, &mut self.reader)?.ok_or(Malformed::Multi(code))? {
-                // ZooKeeper rejects these during decoding.
+            op::SET_ACL => return Err(DecodeError::BadMultiOp(opcode)),
+            _ => match Change::read(opcode, &mut self.reader)?.ok_or(DecodeError::BadMultiOp(opcode))? {
+                // ZooKeeper rejects invalid flags, a null ACL and a null path during decoding.
                 Change::Create(create)
                     if create.op != op::CREATE_TTL
                         && (!(0..=4).contains(&create.flags) || create.acl.is_none()) =>
                 {
-                    return Err(Malformed::Multi(code));
+                    return Err(DecodeError::BadMultiOp(opcode));
                 }
-                change if change.path().is_none() => return Err(Malformed::Multi(code)),
-                change => Part::Change(change),
+                change if change.path().is_none() => return Err(DecodeError::BadMultiOp(opcode)),
+                change => MultiOp::Change(change),
             },
         };
-        let reads = !matches!(part, Part::Change(_));
-        if *self.reads.get_or_insert(reads) != reads {
-            return Err(Malformed::Multi(code));
+        let is_read = !matches!(part, MultiOp::Change(_));
+        if *self.is_read.get_or_insert(is_read) != is_read {
+            return Err(DecodeError::BadMultiOp(opcode));
         }
         Ok(Some(part))
     }
 }
 
-impl<'a> Iterator for Parts<'a> {
-    type Item = Result<Part<'a>>;
+impl<'a> Iterator for MultiOps<'a> {
+    type Item = Result<MultiOp<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.over {
+        if self.is_done {
             return None;
         }
-        let step = self.step().transpose();
-        self.over = !matches!(step, Some(Ok(_)));
-        step
+        let item = self.parse_next().transpose();
+        self.is_done = !matches!(item, Some(Ok(_)));
+        item
     }
 }

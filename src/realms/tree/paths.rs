@@ -18,28 +18,28 @@ pub fn fill_key(path: &[u8], key: &mut [u8]) {
 /// Splits a path into parent and name. "/a/b" gives "/a" and "b", and "/a" gives "" and "a". The root gives two empty strings.
 pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|&b| b == b'/') {
-        Some(at) => (&path[..at], &path[at + 1..]),
+        Some(index) => (&path[..index], &path[index + 1..]),
         None => (b"", b""),
     }
 }
 
-/// The path of the node whose key this is.
-pub fn path_of(key: &[u8], out: &mut Vec<u8>) {
+/// Converts a table key back to the znode's path.
+pub fn key_to_path(key: &[u8], out: &mut Vec<u8>) {
     out.clear();
-    let at = key.iter().position(|&b| b == 0).expect("every key has its zero byte");
-    out.extend_from_slice(&key[..at]);
+    let index = key.iter().position(|&b| b == 0).expect("every key has its zero byte");
+    out.extend_from_slice(&key[..index]);
     out.push(b'/');
-    out.extend_from_slice(&key[at + 1..]);
+    out.extend_from_slice(&key[index + 1..]);
 }
 
 /// The prefix of the keys of a znode's children.
-pub fn children_start(path: &[u8]) -> Vec<u8> {
+pub fn children_prefix(path: &[u8]) -> Vec<u8> {
     [if is_root(path) { &[] } else { path }, &[0]].concat()
 }
 
 /// The prefixes of the keys of a znode's descendants. In this order, each znode comes after its parent.
-pub fn descendants_starts(path: &[u8]) -> Vec<Vec<u8>> {
-    if is_root(path) { vec![Vec::new()] } else { vec![children_start(path), [path, b"/"].concat()] }
+pub fn descendant_prefixes(path: &[u8]) -> Vec<Vec<u8>> {
+    if is_root(path) { vec![Vec::new()] } else { vec![children_prefix(path), [path, b"/"].concat()] }
 }
 
 /// ZooKeeper accepts both "" and "/" for the root.
@@ -48,7 +48,7 @@ pub fn is_root(path: &[u8]) -> bool {
 }
 
 /// Whether this is a built-in znode, which clients cannot delete.
-pub fn is_special(path: &[u8]) -> bool {
+pub fn is_builtin(path: &[u8]) -> bool {
     matches!(path, b"/" | b"/zookeeper" | b"/zookeeper/quota" | b"/zookeeper/config")
 }
 
@@ -60,20 +60,20 @@ pub fn is_valid(path: &[u8]) -> bool {
     if path.first() != Some(&b'/') {
         return false;
     }
-    // The common case first: ASCII needs no decoding.
+    // Fast path: printable ASCII needs no UTF-8 decoding.
     if path.iter().all(|&b| (0x20..0x7f).contains(&b)) {
-        return path[1..].split(|&b| b == b'/').all(is_name);
+        return path[1..].split(|&b| b == b'/').all(is_valid_name);
     }
     let Ok(text) = std::str::from_utf8(path) else { return false };
-    text.chars().all(is_allowed) && path[1..].split(|&b| b == b'/').all(is_name)
+    text.chars().all(is_allowed_char) && path[1..].split(|&b| b == b'/').all(is_valid_name)
 }
 
-fn is_name(name: &[u8]) -> bool {
+fn is_valid_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
 }
 
 /// ZooKeeper checks UTF-16 code units, so it rejects every character that needs a surrogate pair.
-fn is_allowed(c: char) -> bool {
+fn is_allowed_char(c: char) -> bool {
     !matches!(c as u32, 0..=0x1f | 0x7f..=0x9f | 0xd800..=0xf8ff | 0xfff0..)
 }
 
@@ -113,12 +113,12 @@ mod tests {
     fn keys_round_trip_and_keep_children_together() {
         let mut keys = Vec::new();
         for path in ["/", "/a", "/a/b", "/a/b/c", "/a-b", "/a-b/c", "/a/c"] {
-            let (mut there, mut back) = (Vec::new(), Vec::new());
-            there.resize(path.len(), 1);
-            fill_key(path.as_bytes(), &mut there);
-            path_of(&there, &mut back);
-            assert_eq!(back, path.as_bytes());
-            keys.push(there);
+            let (mut key, mut decoded) = (Vec::new(), Vec::new());
+            key.resize(path.len(), 1);
+            fill_key(path.as_bytes(), &mut key);
+            key_to_path(&key, &mut decoded);
+            assert_eq!(decoded, path.as_bytes());
+            keys.push(key);
         }
         keys.sort();
         let order: Vec<_> = keys.iter().map(|k| String::from_utf8_lossy(k).replace('\0', "|")).collect();

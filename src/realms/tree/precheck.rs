@@ -3,30 +3,30 @@
 
 use quorate_base::Nanos;
 
-use super::acl::{self, Ids, perm};
-use super::apply::Request;
-use super::jute::{Malformed, Reader, Write};
-use super::ops::{Change, Part, Parts, code, op};
+use super::acl::{self, AuthIds, perm};
+use super::apply::RequestContext;
+use super::jute::{DecodeError, Reader, Write};
+use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::store::table;
 use super::{Tree, keeper, multi, paths, work};
-use crate::{BYTES_PER_VISIT, Resume};
+use crate::{BYTES_PER_VISIT, QueryCursor};
 
 /// The record of the query `own::PRECHECK`. `level` is the feature level in force.
-pub fn record(level: u16, code: i32, record: &[u8]) -> Vec<u8> {
+pub fn encode_record(level: u16, code: i32, record: &[u8]) -> Vec<u8> {
     [&i32::from(level).to_be_bytes(), &code.to_be_bytes(), record].concat()
 }
 
-pub(super) fn open_record(record: &[u8]) -> Result<(u16, i32, &[u8]), Malformed> {
+pub(super) fn decode_record(record: &[u8]) -> Result<(u16, i32, &[u8]), DecodeError> {
     let mut reader = Reader::new(record);
     Ok((reader.i32()? as u16, reader.i32()?, reader.rest()))
 }
 
 /// The write's reply, or `None` if the write has to be logged.
-pub fn reply(answer: &[u8]) -> Option<&[u8]> {
-    match answer.get(8..) {
+pub fn decode_reply(response: &[u8]) -> Option<&[u8]> {
+    match response.get(8..) {
         Some([0, 0, 0, 0]) => None,
         Some([0, 0, 0, 0, reply @ ..]) => Some(reply),
-        _ => Some(answer), // The query itself has failed.
+        _ => Some(response), // The query itself has failed.
     }
 }
 
@@ -40,29 +40,30 @@ impl Tree {
     pub(super) fn precheck(
         &self,
         session: u64,
-        ids: Ids<'_>,
+        ids: AuthIds<'_>,
         record: &[u8],
-        place: &mut Resume,
-        visits: &mut usize,
+        position: &mut QueryCursor,
+        budget: &mut usize,
         out: &mut Vec<u8>,
-    ) -> Result<bool, Malformed> {
-        let (level, code, record) = open_record(record)?;
-        let request = Request { ids, session, level, zxid: self.zxid, wall_ms: 0, ticks: Nanos(0) };
+    ) -> Result<bool, DecodeError> {
+        let (level, code, record) = decode_record(record)?;
+        let request = RequestContext { ids, session, level, zxid: self.zxid, wall_ms: 0, ticks: Nanos(0) };
         let (result, path) = match code {
-            op::MULTI => return self.precheck_multi(&request, record, place, visits, out),
+            op::MULTI => return self.precheck_multi(&request, record, position, budget, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
-                let change = Change::read(code, &mut Reader::new(record))?.ok_or(Malformed::Multi(code))?;
-                (self.may_change(&request, &change), change.path())
+                let change =
+                    Change::read(code, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(code))?;
+                (self.check_change(&request, &change), change.path())
             }
         };
-        *visits = visits.saturating_sub(record.len() / BYTES_PER_VISIT);
+        *budget = budget.saturating_sub(record.len() / BYTES_PER_VISIT);
         if result != Ok(true) {
             out.put_i64(self.zxid as i64);
             out.put_i32(result.err().unwrap_or(code::OK));
         }
         if result == Err(code::NO_AUTH) {
-            acl::note(path.unwrap_or_default(), out);
+            acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Ok(true)
     }
@@ -70,37 +71,37 @@ impl Tree {
     /// `place.bytes` is the work so far.
     fn precheck_multi(
         &self,
-        request: &Request<'_>,
+        request: &RequestContext<'_>,
         record: &[u8],
-        place: &mut Resume,
-        visits: &mut usize,
+        position: &mut QueryCursor,
+        budget: &mut usize,
         out: &mut Vec<u8>,
-    ) -> Result<bool, Malformed> {
-        let (start, mut parts) = (place.start + 12, Parts::new(&record[place.part..]));
+    ) -> Result<bool, DecodeError> {
+        let (start, mut parts) = (position.start + 12, MultiOps::new(&record[position.part..]));
         if out.len() == start {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
         }
         while let Some(part) = parts.next() {
-            let Part::Change(change) = part? else { return Err(Malformed::Multi(op::GET_DATA)) };
-            let reading = self.store.work.read();
-            let result = match place.bytes > work::MULTI_MAX {
+            let MultiOp::Change(change) = part? else { return Err(DecodeError::BadMultiOp(op::GET_DATA)) };
+            let work_before = self.store.work.read();
+            let result = match position.bytes > work::MULTI_MAX {
                 true => Err(code::BAD_ARGUMENTS),
-                false => self.may_change(request, &change),
+                false => self.check_change(request, &change),
             };
             match result {
-                Ok(false) => multi::header(multi::code_of(&change), code::OK, out),
+                Ok(false) => multi::write_header(multi::result_opcode(&change), code::OK, out),
                 Ok(true) => {
                     out.truncate(start);
                     return Ok(true);
                 }
                 Err(err) => {
-                    let (culprit, rest) = (place.count as i32, parts.count());
-                    *visits = visits.saturating_sub(rest / 8);
+                    let (failed_index, remaining) = (position.count as i32, parts.count());
+                    *budget = budget.saturating_sub(remaining / 8);
                     out.truncate(start + 8);
                     multi::write_failed(
-                        culprit + 1 + rest as i32,
-                        culprit,
+                        failed_index + 1 + remaining as i32,
+                        failed_index,
                         err,
                         change.path().unwrap_or_default(),
                         out,
@@ -108,44 +109,49 @@ impl Tree {
                     return Ok(true);
                 }
             }
-            place.count += 1;
-            place.part = record.len() - parts.rest().len();
-            place.bytes += self.store.work.since(reading);
-            *visits = visits.saturating_sub(1 + self.store.work.visits_since(reading));
-            if *visits == 0 || self.store.tables[table::NODES].should_pause() {
-                *visits = 0;
+            position.count += 1;
+            position.part = record.len() - parts.rest().len();
+            position.bytes += self.store.work.since(work_before);
+            *budget = budget.saturating_sub(1 + self.store.work.visits_since(work_before));
+            if *budget == 0 || self.store.tables[table::NODES].should_pause() {
+                *budget = 0;
                 return Ok(false);
             }
         }
-        multi::end(out);
+        multi::write_end(out);
         Ok(true)
     }
 
     /// Returns true if the client has the permission for a change, and false if the operation succeeds without one. The errors
     /// and their order are those of `Tree::change`.
-    fn may_change(&self, request: &Request<'_>, change: &Change<'_>) -> Result<bool, i32> {
-        let allow = |path, perms| self.allow(self.head(path)?.acl, perms, request.ids).map(|()| true);
-        let check_acl = |list| acl::fix_up(list, request.ids, request.level, &mut Vec::new());
+    fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
+        let check_permission =
+            |path, perms| self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true);
+        let check_acl = |list| acl::normalize(list, request.ids, request.level, &mut Vec::new());
         let path = change.path().unwrap_or_default();
         match change {
             Change::Create(create) => {
                 let (.., parent) = self.validate_create(request, create)?;
-                check_acl(create.acl).and_then(|()| allow(parent, perm::CREATE))
+                check_acl(create.acl).and_then(|()| check_permission(parent, perm::CREATE))
             }
-            Change::Delete(delete) => self.may_delete(request, delete).map(|_| true),
-            Change::TryDelete(delete) => match self.may_delete(request, delete) {
+            Change::Delete(delete) => self.check_delete(request, delete).map(|_| true),
+            Change::TryDelete(delete) => match self.check_delete(request, delete) {
                 Ok(_) => Ok(true),
-                failed => keeper::tried(failed).map(|()| false),
+                failure => keeper::try_remove_result(failure).map(|()| false),
             },
             _ if !paths::is_valid(path) => Err(code::BAD_ARGUMENTS),
-            Change::SetData(_) => allow(path, perm::WRITE),
-            Change::SetAcl(set) => check_acl(set.acl).and_then(|()| allow(path, perm::ADMIN)),
+            Change::SetData(_) => check_permission(path, perm::WRITE),
+            Change::SetAcl(set) => check_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN)),
             Change::Check(check) => self.check(request, check).map(|_| false),
-            Change::CheckAbsent(check) => keeper::absent(self.check(request, check)).map(|()| false),
+            Change::CheckAbsent(check) => {
+                keeper::check_not_exists_result(self.check(request, check)).map(|()| false)
+            }
             Change::CheckStat(check, stat) => self.check_stat(request, check, stat).map(|_| false),
-            Change::DeleteTree(..) if paths::is_special(path) => Err(code::BAD_ARGUMENTS),
+            Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS),
             Change::DeleteTree(..) => {
-                match allow(paths::split(path).0, perm::DELETE).and_then(|_| allow(path, perm::DELETE)) {
+                match check_permission(paths::split(path).0, perm::DELETE)
+                    .and_then(|_| check_permission(path, perm::DELETE))
+                {
                     Err(code::NO_NODE) => Ok(false),
                     result => result,
                 }

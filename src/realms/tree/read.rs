@@ -1,21 +1,21 @@
-//! Answers clients' reads from the current state.
+//! Serves client reads from the current state.
 //!
 //! ```text
-//! query  = session u64, ids (`Ids`), operation i32, the client's record
-//! answer = zxid i64, err i32, body
+//! query    = session u64, ids (`AuthIds`), opcode i32, the client's record
+//! response = zxid i64, err i32, body
 //! ```
-//! The answer to `setWatches` is meant for the door. It has one byte per path, in the order of the record: the type of the missed
-//! event, or 0. A `NO_AUTH` answer includes the denied path (see `acl::note`).
+//! The door consumes the response to `setWatches` itself. That response has one byte per path, in request order: the type of the
+//! missed event, or 0. A `NO_AUTH` response includes the denied path (see `acl::append_denied_path`).
 
-use super::acl::{self, Ids, perm};
-use super::jute::{Malformed, Reader, Write, strings};
-use super::keeper::Listing;
-use super::multi::{end, failure, header};
-use super::node::{Head, Node};
-use super::ops::{Part, Parts, Watched, code, op};
+use super::acl::{self, AuthIds, perm};
+use super::jute::{DecodeError, Reader, Write, strings};
+use super::keeper::ListRequest;
+use super::multi::{write_end, write_error, write_header};
+use super::node::{Node, NodeMeta};
+use super::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 use super::store::table;
 use super::{Tree, config, paths, session};
-use crate::{BYTES_PER_VISIT, Flow, Mark, Resume};
+use crate::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
 
 /// Types of events on the wire.
 pub mod event {
@@ -27,36 +27,37 @@ pub mod event {
 }
 
 /// The door's internal queries. The door never accepts these codes from clients.
-pub mod own {
-    /// Numbers for monitoring: znodes, ephemerals, bytes, sessions, each u64.
-    pub const FACTS: i32 = 1001;
-    /// Sessions and their ephemerals, as the `dump` word shows them.
+pub mod internal_op {
+    /// Returns the counts of znodes, ephemeral znodes, bytes and sessions, each as a u64.
+    pub const STATS: i32 = 1001;
+    /// Lists sessions and their ephemeral znodes for the four-letter command `dump`.
     pub const DUMP: i32 = 1002;
     /// Reads `/zookeeper/config` for a `reconfig`: the client's write permission (a bool), the data and the Stat.
     pub const CONFIG: i32 = 1003;
-    /// A `multiRead` that is answered in Keeper's format, in which a failed part keeps its opcode and has no body.
+    /// A `multiRead` with Keeper's response format, in which a failed part keeps its opcode and has no body.
     pub const KEEPER_MULTI_READ: i32 = 1004;
-    /// The secret for session passwords, or nothing.
+    /// Returns the secret for session passwords, which is empty if it has not been set.
     pub const SECRET: i32 = 1005;
     /// Checks a write before it is logged. See `precheck`.
     pub const PRECHECK: i32 = 1006;
 }
 
 /// The fixed cost of a query, in visits.
-const READ_VISITS: usize = 2;
+const QUERY_BASE_VISITS: usize = 2;
 
-/// The maximum size of an answer. It exceeds the limits of clients and of a connection's output buffer.
-const ANSWER_MAX: usize = 32 << 20;
+/// The maximum size of a response. It is larger than the limits of clients and of a connection's output buffer.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// The number of znodes that a `multiRead` may scan in any tree. It may also list a larger tree once, which takes three scans.
+/// The number of znodes that a `multiRead` may always scan. In a large tree the limit is three scans of all znodes, which is what
+/// one full listing takes.
 const SCANNED_MAX: u64 = 500_000;
 
 /// A query, before it is encoded.
 pub struct Query<'a> {
     pub session: u64,
-    /// The result of `OwnIds::bytes`.
+    /// The result of `AuthIdSet::bytes`.
     pub ids: &'a [u8],
-    pub code: i32,
+    pub opcode: i32,
     pub record: &'a [u8],
 }
 
@@ -64,178 +65,199 @@ impl Query<'_> {
     pub fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.session.to_be_bytes());
         out.extend_from_slice(self.ids);
-        out.put_i32(self.code);
+        out.put_i32(self.opcode);
         out.extend_from_slice(self.record);
     }
 }
 
 /// Why a query failed: an error code, or a malformed record.
-enum Refusal {
+enum QueryError {
     Code(i32),
     Malformed,
 }
 
-impl From<Malformed> for Refusal {
-    fn from(_: Malformed) -> Refusal {
-        Refusal::Malformed
+impl From<DecodeError> for QueryError {
+    fn from(_: DecodeError) -> QueryError {
+        QueryError::Malformed
     }
 }
 
-impl From<i32> for Refusal {
-    fn from(code: i32) -> Refusal {
-        Refusal::Code(code)
+impl From<i32> for QueryError {
+    fn from(code: i32) -> QueryError {
+        QueryError::Code(code)
     }
 }
 
-type Answer = Result<(), Refusal>;
+type QueryResult = Result<(), QueryError>;
 
 impl Tree {
-    pub(super) fn answer(&self, query: &[u8], mark: &mut Mark, out: &mut Vec<u8>) -> Flow {
-        let before = out.len();
-        let start = mark.at.as_ref().map_or(before, |place| place.start);
-        if mark.at.is_none() {
+    pub(super) fn execute_query(
+        &self,
+        query: &[u8],
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Progress {
+        let start_len = out.len();
+        let start = budget.resume.as_ref().map_or(start_len, |cursor| cursor.start);
+        if budget.resume.is_none() {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
         }
-        let withheld = mark.visits - self.store.tables[table::NODES].visits(mark.visits);
-        mark.visits -= withheld;
-        let reading = self.store.work.read();
-        let mut result = self.try_answer(query, mark, start, out);
-        if !matches!(result, Ok(Flow::Again)) {
-            mark.visits += withheld;
+        let reserved = budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
+        budget.visits -= reserved;
+        let work_start = self.store.work.read();
+        let mut result = self.try_execute_query(query, budget, start, out);
+        if !matches!(result, Ok(Progress::Pending)) {
+            budget.visits += reserved;
         }
-        if out.len() - start > ANSWER_MAX {
+        if out.len() - start > RESPONSE_BYTES_MAX {
             result = Err(code::SYSTEM_ERROR.into());
         }
-        mark.spend(READ_VISITS + self.store.work.visits_since(reading), out.len().saturating_sub(before));
-        let refusal = match result {
-            Ok(flow) => return flow,
-            Err(Refusal::Code(code)) => code,
-            Err(Refusal::Malformed) => code::MARSHALLING_ERROR,
+        budget.spend(
+            QUERY_BASE_VISITS + self.store.work.visits_since(work_start),
+            out.len().saturating_sub(start_len),
+        );
+        let error_code = match result {
+            Ok(progress) => return progress,
+            Err(QueryError::Code(code)) => code,
+            Err(QueryError::Malformed) => code::MARSHALLING_ERROR,
         };
-        mark.at = None;
+        budget.resume = None;
         out.truncate(start + 8);
-        out.put_i32(refusal);
-        if refusal == code::NO_AUTH {
+        out.put_i32(error_code);
+        if error_code == code::NO_AUTH {
             // Every record that can be denied starts with its path, after the session, the ids and the opcode.
-            let record = query.get(8..).and_then(Ids::take).and_then(|(_, rest)| rest.get(4..));
+            let record = query.get(8..).and_then(AuthIds::take).and_then(|(_, rest)| rest.get(4..));
             let path = record.and_then(|record| Reader::new(record).bytes().ok().flatten());
-            acl::note(path.unwrap_or_default(), out);
+            acl::append_denied_path(path.unwrap_or_default(), out);
         }
-        Flow::Done
+        Progress::Done
     }
 
-    /// Runs a query, or resumes it from `mark`. Its answer begins at offset `start` of `out`.
-    fn try_answer(
+    /// Runs a query, or resumes it from `budget`. The response begins at offset `start` of `out`.
+    fn try_execute_query(
         &self,
         query: &[u8],
-        mark: &mut Mark,
+        budget: &mut QueryBudget,
         start: usize,
         out: &mut Vec<u8>,
-    ) -> Result<Flow, Refusal> {
-        let (session, rest) = query.split_first_chunk::<8>().ok_or(Refusal::Malformed)?;
-        let (ids, rest) = Ids::take(rest).ok_or(Refusal::Malformed)?;
+    ) -> Result<Progress, QueryError> {
+        let (session, rest) = query.split_first_chunk::<8>().ok_or(QueryError::Malformed)?;
+        let (ids, rest) = AuthIds::take(rest).ok_or(QueryError::Malformed)?;
         let mut reader = Reader::new(rest);
-        let code = reader.i32()?;
-        match code {
+        let opcode = reader.i32()?;
+        match opcode {
             op::EXISTS => {
-                let path = path_of(Watched::read(&mut reader)?)?;
+                let path = required_path(WatchedPath::read(&mut reader)?)?;
                 if path.contains(&0) {
                     return Err(code::BAD_ARGUMENTS.into());
                 }
-                self.readable(path, perm::READ, ids)?.stat().write(out);
+                self.authorized_node(path, perm::READ, ids)?.stat().write(out);
             }
-            op::GET_DATA => self.get_data(path_of(Watched::read(&mut reader)?)?, ids, out)?,
+            op::GET_DATA => self.get_data(required_path(WatchedPath::read(&mut reader)?)?, ids, out)?,
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let path = path_of(Watched::read(&mut reader)?)?;
-                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
-                let Some(node) = self.get_children(path, ids, place, &mut mark.visits, out)? else {
-                    return Ok(Flow::Again);
+                let path = required_path(WatchedPath::read(&mut reader)?)?;
+                let cursor =
+                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                let Some(node) = self.get_children(path, ids, cursor, &mut budget.visits, out)? else {
+                    return Ok(Progress::Pending);
                 };
-                if code == op::GET_CHILDREN2 {
+                if opcode == op::GET_CHILDREN2 {
                     node.stat().write(out);
                 }
             }
-            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(Refusal::Malformed)?, ids, out)?,
+            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(QueryError::Malformed)?, ids, out)?,
             op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
-                if !self.list(&Listing::read(code, &mut reader)?, ids, place, &mut mark.visits, out)? {
-                    return Ok(Flow::Again);
+                let cursor =
+                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.list(
+                    &ListRequest::read(opcode, &mut reader)?,
+                    ids,
+                    cursor,
+                    &mut budget.visits,
+                    out,
+                )? {
+                    return Ok(Progress::Pending);
                 }
             }
-            op::MULTI_READ | own::KEEPER_MULTI_READ => {
-                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
-                if !self.multi_read(code, reader.rest(), ids, place, &mut mark.visits, out)? {
-                    return Ok(Flow::Again);
+            op::MULTI_READ | internal_op::KEEPER_MULTI_READ => {
+                let cursor =
+                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.multi_read(opcode, reader.rest(), ids, cursor, &mut budget.visits, out)? {
+                    return Ok(Progress::Pending);
                 }
             }
             op::GET_EPHEMERALS => {
                 let prefix = reader.bytes()?.unwrap_or_default();
-                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
-                if !self.get_ephemerals(u64::from_be_bytes(*session), prefix, place, &mut mark.visits, out) {
-                    return Ok(Flow::Again);
+                let cursor =
+                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.get_ephemerals(u64::from_be_bytes(*session), prefix, cursor, &mut budget.visits, out)
+                {
+                    return Ok(Progress::Pending);
                 }
             }
             op::GET_ALL_CHILDREN_NUMBER => {
-                let path = reader.bytes()?.ok_or(Refusal::Malformed)?;
-                self.readable(path, perm::READ, ids)?;
-                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
-                if !self.store.below(path, place, &mut mark.visits) {
-                    return Ok(Flow::Again);
+                let path = reader.bytes()?.ok_or(QueryError::Malformed)?;
+                self.authorized_node(path, perm::READ, ids)?;
+                let cursor =
+                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
+                if !self.store.count_descendants(path, cursor, &mut budget.visits) {
+                    return Ok(Progress::Pending);
                 }
                 // For the empty path, the count covers every path that starts with "/", including the root.
-                let itself = u64::from(path.is_empty());
-                out.put_i32((place.count + itself) as i32);
+                let root_count = u64::from(path.is_empty());
+                out.put_i32((cursor.count + root_count) as i32);
             }
             op::SYNC => {
                 let path = reader.bytes()?;
                 out.put_nullable(path);
             }
             op::SET_WATCHES | op::SET_WATCHES2 => {
-                let before = out.len();
-                self.missed(code, &mut reader, ids, out)?;
-                mark.spend(out.len() - before, 0);
+                let start_len = out.len();
+                self.write_missed_events(opcode, &mut reader, ids, out)?;
+                budget.spend(out.len() - start_len, 0);
             }
-            own::FACTS => {
-                for fact in self.facts() {
-                    out.extend_from_slice(&fact.to_be_bytes());
+            internal_op::STATS => {
+                for value in self.stats() {
+                    out.extend_from_slice(&value.to_be_bytes());
                 }
             }
-            own::PRECHECK => {
-                let place = mark.at.get_or_insert_with(|| Resume { start, ..Resume::default() });
+            internal_op::PRECHECK => {
+                let cursor =
+                    budget.resume.get_or_insert_with(|| QueryCursor { start, ..QueryCursor::default() });
                 if !self.precheck(
                     u64::from_be_bytes(*session),
                     ids,
                     reader.rest(),
-                    place,
-                    &mut mark.visits,
+                    cursor,
+                    &mut budget.visits,
                     out,
                 )? {
-                    return Ok(Flow::Again);
+                    return Ok(Progress::Pending);
                 }
             }
-            own::SECRET => out.extend_from_slice(self.secret()),
-            own::DUMP => self.dump(out),
-            own::CONFIG => {
+            internal_op::SECRET => out.extend_from_slice(self.secret()),
+            internal_op::DUMP => self.dump(out),
+            internal_op::CONFIG => {
                 let node = self.store.node(config::PATH).ok_or(code::NO_NODE)?;
-                out.put_bool(self.allow(node.acl(), perm::WRITE, ids).is_ok());
+                out.put_bool(self.check_acl(node.acl(), perm::WRITE, ids).is_ok());
                 out.put_nullable(node.data());
                 node.stat().write(out);
             }
             _ => return Err(code::UNIMPLEMENTED.into()),
         }
-        mark.at = None;
-        Ok(Flow::Done)
+        budget.resume = None;
+        Ok(Progress::Done)
     }
 
-    pub(super) fn readable(&self, path: &[u8], perms: i32, ids: Ids<'_>) -> Result<Node<'_>, i32> {
+    pub(super) fn authorized_node(&self, path: &[u8], perms: i32, ids: AuthIds<'_>) -> Result<Node<'_>, i32> {
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
-        self.allow(node.acl(), perms, ids)?;
+        self.check_acl(node.acl(), perms, ids)?;
         Ok(node)
     }
 
-    fn get_data(&self, path: &[u8], ids: Ids<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
-        let node = self.readable(path, perm::READ, ids)?;
+    fn get_data(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
+        let node = self.authorized_node(path, perm::READ, ids)?;
         out.put_nullable(node.data());
         node.stat().write(out);
         Ok(())
@@ -245,169 +267,177 @@ impl Tree {
     fn get_children(
         &self,
         path: &[u8],
-        ids: Ids<'_>,
-        place: &mut Resume,
+        ids: AuthIds<'_>,
+        cursor: &mut QueryCursor,
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<Option<Node<'_>>, i32> {
-        let node = self.readable(path, perm::READ, ids)?;
-        if place.key.is_empty() {
+        let node = self.authorized_node(path, perm::READ, ids)?;
+        if cursor.key.is_empty() {
             out.put_i32(node.children() as i32);
         }
-        let through = node.children() == 0
-            || self.store.children(path, place, visits, |name| out.put_bytes(name))
-            || out.len() - place.start > ANSWER_MAX;
-        Ok(through.then_some(node))
+        let is_done = node.children() == 0
+            || self.store.children(path, cursor, visits, |name| out.put_bytes(name))
+            || out.len() - cursor.start > RESPONSE_BYTES_MAX;
+        Ok(is_done.then_some(node))
     }
 
-    fn get_acl(&self, path: &[u8], ids: Ids<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
-        let node = self.readable(path, perm::READ | perm::ADMIN, ids)?;
-        let list = self.store.acl_list(node.acl());
-        match acl::allows(list, perm::ADMIN, ids) {
-            true => out.extend_from_slice(list),
-            false => acl::write_masked(list, out),
+    fn get_acl(&self, path: &[u8], ids: AuthIds<'_>, out: &mut Vec<u8>) -> Result<(), i32> {
+        let node = self.authorized_node(path, perm::READ | perm::ADMIN, ids)?;
+        let acl = self.store.acl(node.acl());
+        match acl::allows(acl, perm::ADMIN, ids) {
+            true => out.extend_from_slice(acl),
+            false => acl::write_masked(acl, out),
         }
         node.stat().write(out);
         Ok(())
     }
 
-    /// Returns false if it needs another turn.
+    /// Appends the results of a `multiRead`. Returns false if it needs another turn.
     fn multi_read(
         &self,
-        format: i32,
+        opcode: i32,
         record: &[u8],
-        ids: Ids<'_>,
-        place: &mut Resume,
+        ids: AuthIds<'_>,
+        cursor: &mut QueryCursor,
         visits: &mut usize,
         out: &mut Vec<u8>,
-    ) -> Result<bool, Refusal> {
-        let begins = place.part == 0 && place.key.is_empty();
-        if begins && !Parts::check(record)? && Parts::new(record).next().is_some() {
-            return Err(Refusal::Malformed);
+    ) -> Result<bool, QueryError> {
+        let is_first_turn = cursor.part == 0 && cursor.key.is_empty();
+        if is_first_turn && !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
+            return Err(QueryError::Malformed);
         }
-        let mut parts = Parts::new(&record[place.part..]);
+        let mut parts = MultiOps::new(&record[cursor.part..]);
         loop {
-            let (before, reading) = (out.len(), self.store.work.read());
-            if *visits == 0 || before - place.start > ANSWER_MAX {
-                return Ok(before - place.start > ANSWER_MAX);
+            let (start_len, work_start) = (out.len(), self.store.work.read());
+            if *visits == 0 || start_len - cursor.start > RESPONSE_BYTES_MAX {
+                return Ok(start_len - cursor.start > RESPONSE_BYTES_MAX);
             }
             let Some(part) = parts.next() else { break };
             let part = part?;
-            if place.key.is_empty() {
-                if place.scanned > SCANNED_MAX.max(3 * self.store.tables[table::NODES].len()) {
+            if cursor.key.is_empty() {
+                if cursor.scanned > SCANNED_MAX.max(3 * self.store.tables[table::NODES].len()) {
                     return Err(code::SYSTEM_ERROR.into());
                 }
-                place.part_start = before - place.start;
-                header(part.code(), code::OK, out);
+                cursor.part_start = start_len - cursor.start;
+                write_header(part.opcode(), code::OK, out);
             }
-            let path = part.path().ok_or(Refusal::Malformed)?;
-            let is_through = match part {
-                Part::GetData(_) => self.get_data(path, ids, out).map(|()| true),
-                Part::Exists(_) => {
-                    self.readable(path, perm::READ, ids).map(|node| node.stat().write(out)).map(|()| true)
+            let path = part.path().ok_or(QueryError::Malformed)?;
+            let is_done = match part {
+                MultiOp::GetData(_) => self.get_data(path, ids, out).map(|()| true),
+                MultiOp::Exists(_) => self
+                    .authorized_node(path, perm::READ, ids)
+                    .map(|node| node.stat().write(out))
+                    .map(|()| true),
+                MultiOp::GetChildren(_) => {
+                    self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some())
                 }
-                Part::GetChildren(_) => {
-                    self.get_children(path, ids, place, visits, out).map(|node| node.is_some())
-                }
-                Part::List(listing) => self.list(&listing, ids, place, visits, out),
-                Part::Change(_) => return Err(Refusal::Malformed),
+                MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out),
+                MultiOp::Change(_) => return Err(QueryError::Malformed),
             };
-            match is_through {
+            match is_done {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(err) => {
-                    out.truncate(place.start + place.part_start);
-                    match format {
-                        op::MULTI_READ => failure(err, out),
-                        _ => header(part.code(), err, out),
+                    out.truncate(cursor.start + cursor.part_start);
+                    match opcode {
+                        op::MULTI_READ => write_error(err, out),
+                        _ => write_header(part.opcode(), err, out),
                     }
                     if err == code::NO_AUTH {
-                        place.refused.get_or_insert(place.part);
+                        cursor.first_denied.get_or_insert(cursor.part);
                     }
                 }
             }
-            (place.part, place.pass) = (record.len() - parts.rest().len(), 0);
-            place.key.clear();
-            let copied = out.len().saturating_sub(before) / BYTES_PER_VISIT;
-            *visits = visits.saturating_sub(1 + copied + self.store.work.visits_since(reading));
+            (cursor.part, cursor.pass) = (record.len() - parts.rest().len(), 0);
+            cursor.key.clear();
+            let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
+            *visits = visits.saturating_sub(1 + copy_cost + self.store.work.visits_since(work_start));
             if self.store.tables[table::NODES].should_pause() {
                 *visits = 0;
             }
         }
-        end(out);
-        if let Some(part) = place.refused {
-            let path = Parts::new(&record[part..]).next().and_then(|part| part.ok()?.path());
-            acl::note(path.unwrap_or_default(), out);
+        write_end(out);
+        if let Some(part) = cursor.first_denied {
+            let path = MultiOps::new(&record[part..]).next().and_then(|part| part.ok()?.path());
+            acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Ok(true)
     }
 
-    /// Returns false if it needs another turn.
+    /// Appends the session's ephemeral paths that start with `prefix`. Returns false if it needs another turn.
     fn get_ephemerals(
         &self,
         session: u64,
         prefix: &[u8],
-        place: &mut Resume,
+        cursor: &mut QueryCursor,
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> bool {
-        let all = matches!(prefix.trim_ascii(), b"" | b"/");
-        if place.key.is_empty() {
+        let matches_all = matches!(prefix.trim_ascii(), b"" | b"/");
+        if cursor.key.is_empty() {
             out.put_i32(0);
         }
-        let last = std::mem::take(&mut place.key);
+        let last = std::mem::take(&mut cursor.key);
         for path in self.store.ephemerals_of(session, &last) {
-            if all || path.starts_with(prefix) {
+            if matches_all || path.starts_with(prefix) {
                 out.put_bytes(path);
-                place.count += 1;
+                cursor.count += 1;
             }
             *visits = visits.saturating_sub(1 + path.len() / BYTES_PER_VISIT);
             if *visits == 0 {
-                place.key = path.to_vec();
+                cursor.key = path.to_vec();
                 return false;
             }
         }
-        let count = place.start + 12;
-        out[count..count + 4].copy_from_slice(&(place.count as i32).to_be_bytes());
+        let count_offset = cursor.start + 12;
+        out[count_offset..count_offset + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
         true
     }
 
     /// Finds the events that a reconnected client's watches have missed since its last zxid. Like live events, these are
     /// suppressed for znodes that the client may not read.
-    fn missed(&self, code: i32, reader: &mut Reader<'_>, ids: Ids<'_>, out: &mut Vec<u8>) -> Answer {
-        let since = reader.i64()?;
+    fn write_missed_events(
+        &self,
+        opcode: i32,
+        reader: &mut Reader<'_>,
+        ids: AuthIds<'_>,
+        out: &mut Vec<u8>,
+    ) -> QueryResult {
+        let since_zxid = reader.i64()?;
         let (data, exist, child) =
             (reader.string_vector()?, reader.string_vector()?, reader.string_vector()?);
-        let lasting = match code {
+        let persistent = match opcode {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
-        let is_paged = self.store.tables[table::NODES].away() > 0;
-        let heads = is_paged.then(|| self.store.heads([data, exist, child].into_iter().flat_map(strings)));
-        let head =
-            |path| heads.as_ref().map_or_else(|| self.head(path).ok(), |heads| heads.get(path).copied());
-        let told = |node: &Head, event: u8| match self.allow(node.acl, perm::READ, ids) {
+        let is_paged = self.store.tables[table::NODES].evicted_count() > 0;
+        let heads =
+            is_paged.then(|| self.store.node_metas([data, exist, child].into_iter().flat_map(strings)));
+        let header =
+            |path| heads.as_ref().map_or_else(|| self.node_meta(path).ok(), |heads| heads.get(path).copied());
+        let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
             Ok(()) => event,
             Err(_) => event::NONE,
         };
         for path in strings(data) {
-            out.push(match head(path) {
+            out.push(match header(path) {
                 None => event::DELETED,
-                Some(node) if node.mzxid as i64 > since => told(&node, event::DATA_CHANGED),
+                Some(node) if node.mzxid as i64 > since_zxid => visible_event(&node, event::DATA_CHANGED),
                 Some(_) => event::NONE,
             });
         }
         for path in strings(exist) {
-            out.push(head(path).map_or(event::NONE, |node| told(&node, event::CREATED)));
+            out.push(header(path).map_or(event::NONE, |node| visible_event(&node, event::CREATED)));
         }
         for path in strings(child) {
-            out.push(match head(path) {
+            out.push(match header(path) {
                 None => event::DELETED,
-                Some(node) if node.pzxid as i64 > since => told(&node, event::CHILDREN_CHANGED),
+                Some(node) if node.pzxid as i64 > since_zxid => visible_event(&node, event::CHILDREN_CHANGED),
                 Some(_) => event::NONE,
             });
         }
-        out.extend(lasting.into_iter().flat_map(strings).map(|_| event::NONE));
+        out.extend(persistent.into_iter().flat_map(strings).map(|_| event::NONE));
         Ok(())
     }
 
@@ -416,7 +446,7 @@ impl Tree {
         let mut text = Vec::new();
         let _ = writeln!(text, "SessionTracker dump:\nGlobal Sessions({}):", self.sessions.len());
         for id in session::ids(&self.store.tables[table::SESSIONS]) {
-            let timeout = self.sessions.find(id).map_or(0, |session| session.timeout_ms);
+            let timeout = self.sessions.get(id).map_or(0, |session| session.timeout_ms);
             let _ = writeln!(text, "0x{id:x}\t{timeout}ms");
         }
         let _ = writeln!(
@@ -424,9 +454,9 @@ impl Tree {
             "ephemeral nodes dump:\nSessions with Ephemerals ({}):",
             self.store.ephemeral_owners().count()
         );
-        for (session, own) in self.store.ephemeral_owners() {
+        for (session, ephemerals) in self.store.ephemeral_owners() {
             let _ = writeln!(text, "0x{session:x}:");
-            for path in own {
+            for path in ephemerals {
                 let _ = writeln!(text, "\t{}", String::from_utf8_lossy(path));
             }
         }
@@ -435,8 +465,8 @@ impl Tree {
 }
 
 /// The path of a read. As in ZooKeeper, a null path is a marshalling error.
-fn path_of<'a>(read: Watched<'a>) -> Result<&'a [u8], Refusal> {
-    let path = read.path.ok_or(Refusal::Malformed)?;
+fn required_path<'a>(read: WatchedPath<'a>) -> Result<&'a [u8], QueryError> {
+    let path = read.path.ok_or(QueryError::Malformed)?;
     debug_assert!(paths::is_root(path) || !path.is_empty());
     Ok(path)
 }

@@ -6,7 +6,7 @@ use quorate_base::{Nanos, NodeId, Origin};
 use quorate_state::timers::ById;
 use quorate_state::{Table, Timers};
 
-/// The replicated part of a session. The key is its id (u64, big-endian). The value is `timeout_ms` u32, `owner` u64 and `since`
+/// The replicated part of a session. The key is its id (u64, big-endian). The value is `timeout_ms` u32, `owner` u64 and `handshake_at`
 /// u64, little-endian. A byte with the value 1 follows if `has_secret` is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
@@ -14,135 +14,141 @@ pub struct Session {
     /// The only edge that may write for the session.
     pub owner: Origin,
     /// The cluster time of the last handshake. The session cannot expire within one timeout of it.
-    pub since: Nanos,
-    /// Its password is derived from the cluster's secret. Older and imported sessions have ZooKeeper's password.
+    pub handshake_at: Nanos,
+    /// Whether the session's password is derived from the cluster's secret. Older and imported sessions use ZooKeeper's password
+    /// scheme.
     pub has_secret: bool,
 }
 
-/// The size of an encoded `Session`, without its flag.
-const RECORD: usize = 20;
+/// The size of an encoded `Session`, without the `has_secret` byte.
+const RECORD_BYTES: usize = 20;
 
 /// An in-memory copy of the session table, for fast lookups.
 #[derive(Default)]
 pub struct Sessions {
-    live: ById<Session>,
+    by_id: ById<Session>,
     timers: Timers,
     /// The last id allocated, or 0.
     pub last_id: u64,
 }
 
 /// No session id has this top byte, because ZooKeeper marks TTL znodes with it.
-const TTL_MARK: u8 = 0xff;
+const TTL_MARKER: u8 = 0xff;
 
 impl Sessions {
     /// Loads the sessions from their table. Returns `None` if a record is malformed.
-    pub fn of(table: &Table) -> Option<Sessions> {
+    pub fn from_table(table: &Table) -> Option<Sessions> {
         let mut sessions = Sessions::default();
         for (key, value) in table.ascend(Bound::Unbounded) {
-            let session = Session::open(value)?;
+            let session = Session::decode(value)?;
             let id = u64::from_be_bytes(key.to_vec().try_into().ok()?);
-            sessions.live.insert(id, session);
-            sessions.timers.set(id, session.span(), Nanos(0));
+            sessions.by_id.insert(id, session);
+            sessions.timers.set(id, session.timeout(), Nanos(0));
         }
         Some(sessions)
     }
 
     pub fn len(&self) -> usize {
-        self.live.len()
+        self.by_id.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.live.is_empty()
+        self.by_id.is_empty()
     }
 
-    pub fn find(&self, id: u64) -> Option<Session> {
-        self.live.get(&id).copied()
+    pub fn get(&self, id: u64) -> Option<Session> {
+        self.by_id.get(&id).copied()
     }
 
     /// Allocates a session id. The low seven bytes are a counter that starts from the wall clock, so that a recreated cluster
     /// does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
-        const LOW: u64 = (1 << 56) - 1;
-        let count = if self.last_id == 0 { (wall_ms << 16) & LOW } else { (self.last_id + 1) & LOW };
+        const COUNTER_MASK: u64 = (1 << 56) - 1;
+        let count = if self.last_id == 0 {
+            (wall_ms << 16) & COUNTER_MASK
+        } else {
+            (self.last_id + 1) & COUNTER_MASK
+        };
         // The counter alone makes ids unique. The top byte only shows which node opened the session.
         let NodeId(node) = owner.node();
-        let node = if node == TTL_MARK { 0 } else { node };
+        let node = if node == TTL_MARKER { 0 } else { node };
         self.last_id = u64::from(node) << 56 | count.max(1);
         self.last_id
     }
 
     /// Adds or updates a session, and restarts its timer.
     pub fn put(&mut self, table: &mut Table, id: u64, session: Session) {
-        let mut record = [1; RECORD + 1];
+        let mut record = [1; RECORD_BYTES + 1];
         record[..4].copy_from_slice(&session.timeout_ms.to_le_bytes());
         record[4..12].copy_from_slice(&session.owner.0.to_le_bytes());
-        record[12..RECORD].copy_from_slice(&session.since.0.to_le_bytes());
-        table.put(&id.to_be_bytes(), &record[..RECORD + usize::from(session.has_secret)]);
-        self.live.insert(id, session);
-        self.timers.set(id, session.span(), session.since);
+        record[12..RECORD_BYTES].copy_from_slice(&session.handshake_at.0.to_le_bytes());
+        table.put(&id.to_be_bytes(), &record[..RECORD_BYTES + usize::from(session.has_secret)]);
+        self.by_id.insert(id, session);
+        self.timers.set(id, session.timeout(), session.handshake_at);
     }
 
     /// Removes a session. Returns false if it did not exist.
     pub fn close(&mut self, table: &mut Table, id: u64) -> bool {
         self.timers.remove(id);
         table.remove(&id.to_be_bytes());
-        self.live.remove(&id).is_some()
+        self.by_id.remove(&id).is_some()
     }
 
     pub fn touch(&mut self, id: u64, now: Nanos) -> bool {
-        self.timers.touch(id, now)
+        self.timers.renew(id, now)
     }
 
-    pub fn lead(&mut self, now: Nanos) {
-        self.timers.lead(now);
+    pub fn restart_timers(&mut self, now: Nanos) {
+        self.timers.restart_all(now);
     }
 
-    pub fn due(&mut self, now: Nanos, limit: usize, expire: impl FnMut(u64)) {
-        self.timers.due(now, limit, expire);
+    pub fn poll_expired(&mut self, now: Nanos, limit: usize, expire: impl FnMut(u64)) {
+        self.timers.expire_due(now, limit, expire);
     }
 
     /// The session's expiry time. Valid only on the leader.
-    pub fn end_of(&self, id: u64) -> Option<Nanos> {
-        self.timers.left(id, Nanos(0))
+    pub fn deadline(&self, id: u64) -> Option<Nanos> {
+        self.timers.remaining(id, Nanos(0))
     }
 
-    pub fn next_due(&self) -> Nanos {
-        self.timers.next_due()
+    pub fn next_deadline(&self) -> Nanos {
+        self.timers.next_deadline()
     }
 }
 
 impl Session {
-    /// The session that a handshake asks for. `payload` is that of `OPEN_SESSION`.
-    pub fn requested(payload: &[u8], owner: Origin, since: Nanos) -> Option<Session> {
+    /// Builds the session that a handshake requests. `payload` has the format of `OPEN_SESSION`.
+    pub fn from_request(payload: &[u8], owner: Origin, handshake_at: Nanos) -> Option<Session> {
         let (timeout_ms, flag) = payload.split_first_chunk()?;
         let timeout_ms = i32::from_be_bytes(*timeout_ms).max(1) as u32;
-        Some(Session { timeout_ms, owner, since, has_secret: flag == [1] })
+        Some(Session { timeout_ms, owner, handshake_at, has_secret: flag == [1] })
     }
 
     /// Decodes a record, or returns `None` if it is malformed.
-    pub fn open(record: &[u8]) -> Option<Session> {
-        let (record, flag @ ([] | [1])) = record.split_first_chunk::<RECORD>()? else { return None };
-        let u64_at = |at: usize| u64::from_le_bytes(record[at..at + 8].try_into().expect("eight bytes"));
+    pub fn decode(record: &[u8]) -> Option<Session> {
+        let (record, flag @ ([] | [1])) = record.split_first_chunk::<RECORD_BYTES>()? else { return None };
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().expect("eight bytes"));
         let (timeout, _) = record.split_first_chunk::<4>()?;
         Some(Session {
             timeout_ms: u32::from_le_bytes(*timeout),
             owner: Origin(u64_at(4)),
-            since: Nanos(u64_at(12)),
+            handshake_at: Nanos(u64_at(12)),
             has_secret: !flag.is_empty(),
         })
     }
 
     /// Whether a full timeout has passed since the last handshake.
-    pub fn may_end(&self, now: Nanos) -> bool {
-        now >= self.since.plus(self.span())
+    pub fn can_expire(&self, now: Nanos) -> bool {
+        now >= self.handshake_at.plus(self.timeout())
     }
 
-    fn span(&self) -> Nanos {
+    fn timeout(&self) -> Nanos {
         Nanos::from_millis(self.timeout_ms.into())
     }
 }
 
-/// Ids in a table of sessions, in order.
+/// The ids in the session table, in ascending order.
 pub fn ids(table: &Table) -> impl Iterator<Item = u64> {
     table.ascend(Bound::Unbounded).map(|(key, _)| {
         let key: [u8; 8] = key.to_vec().try_into().expect("ids have eight bytes");

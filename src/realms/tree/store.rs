@@ -1,6 +1,6 @@
 //! The tree's tables, the indexes derived from them, and the undo log for multis.
 //!
-//! All replicated state is in the tables. The indexes of ephemeral znodes, container and TTL znodes, quotas and ACL numbers are
+//! All replicated state is in the tables. The indexes of ephemeral znodes, container and TTL znodes, quotas and ACL ids are
 //! derived, and are rebuilt after a snapshot is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_base::planted::{self, Bug};
 use quorate_state::{Key, Table};
 
-use super::node::{Head, Kind, Node};
+use super::node::{Node, NodeKind, NodeMeta};
 use super::{acl, paths, quota, work};
-use crate::{BYTES_PER_VISIT, Resume};
+use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// Built-in ACL numbers, which need no table entry. Nearly every znode has the first.
+/// The ids of the built-in ACLs, which need no table entry. Nearly every znode uses `OPEN_ACL`.
 pub const OPEN_ACL: u32 = 0;
 const READ_ONLY_ACL: u32 = 1;
-const FIRST_OWN_ACL: u32 = 2;
+const FIRST_CUSTOM_ACL: u32 = 2;
 
 /// The maximum length of a path, which is the tables' limit for keys.
 pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
@@ -26,9 +26,9 @@ pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
 pub mod table {
     /// Maps the key of a path to the znode's record.
     pub const NODES: usize = 0;
-    /// Maps an ACL's number (u32, big-endian) to its reference count (u64, little-endian) and the ACL.
+    /// Maps an ACL id (u32, big-endian) to the ACL's reference count (u64, little-endian) and its entries.
     pub const ACLS: usize = 1;
-    /// See `session`.
+    /// Maps a session id to its `Session`.
     pub const SESSIONS: usize = 2;
     /// Counters and settings.
     pub const META: usize = 3;
@@ -40,28 +40,28 @@ use table::{ACLS, NODES};
 #[derive(Default)]
 pub struct Store {
     pub tables: [Table; table::COUNT],
-    /// By session: paths of its ephemerals.
+    /// The ephemeral paths of each session, by session id.
     ephemerals: BTreeMap<u64, BTreeSet<Vec<u8>>>,
     ephemeral_count: u64,
     /// Paths of containers and TTL nodes.
-    mortals: BTreeSet<Vec<u8>>,
+    reapable: BTreeSet<Vec<u8>>,
     /// The paths that have a quota.
     quotas: BTreeSet<Vec<u8>>,
-    acl_numbers: BTreeMap<Vec<u8>, u32>,
+    acl_ids: BTreeMap<Vec<u8>, u32>,
     /// ACLs whose reference count was 0 at some point during this command.
-    unused: Vec<u32>,
-    /// During a multi: the previous record of each key that it has changed.
+    unused_acls: Vec<u32>,
+    /// The undo log of the current multi: the previous record of each key that the multi has changed.
     undo: Option<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
-    /// A quota's usage that is being counted.
-    pub counting: Option<quota::Counting>,
-    record: Vec<u8>,
-    /// The turn's remaining budget, in records written. Atomic only because pictures are shared between threads.
-    left: AtomicUsize,
-    pub work: work::Meter,
+    /// The unfinished usage count of a new quota, if any.
+    pub usage_scan: Option<quota::UsageScan>,
+    record_buf: Vec<u8>,
+    /// The turn's remaining budget, in records written. It is atomic only because read views are shared between threads.
+    budget: AtomicUsize,
+    pub work: work::WorkMeter,
 }
 
 /// The budget of one turn, in records written: about half a millisecond. Other work is charged in proportion.
-pub const WRITES: usize = 400;
+pub const WRITES_PER_TURN: usize = 400;
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
     quorate_state::TableKey::new(key).expect("a path is checked before its znode is created")
@@ -69,13 +69,13 @@ fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
 
 /// Calls `f` with the key of a path, without touching the heap for ordinary paths.
 pub fn with_key<R>(path: &[u8], f: impl FnOnce(&[u8]) -> R) -> R {
-    let mut near = [0; 256];
-    let mut far = Vec::new();
-    let key: &mut [u8] = match near.get_mut(..path.len().max(1)) {
-        Some(near) => near,
+    let mut stack_buf = [0; 256];
+    let mut heap_buf = Vec::new();
+    let key: &mut [u8] = match stack_buf.get_mut(..path.len().max(1)) {
+        Some(stack_buf) => stack_buf,
         None => {
-            far.resize(path.len(), 0);
-            &mut far
+            heap_buf.resize(path.len(), 0);
+            &mut heap_buf
         }
     };
     paths::fill_key(path, key);
@@ -83,27 +83,27 @@ pub fn with_key<R>(path: &[u8], f: impl FnOnce(&[u8]) -> R) -> R {
 }
 
 impl Store {
-    /// A tree with the nodes that every server has.
-    pub fn founded() -> Store {
+    /// Creates a store that contains only the built-in znodes.
+    pub fn with_builtin_nodes() -> Store {
         let mut store = Store::default();
-        let head = |acl, children| Head {
-            kind: Kind::Plain,
+        let meta = |acl, children| NodeMeta {
+            kind: NodeKind::Persistent,
             acl,
             czxid: 0,
             mzxid: 0,
             pzxid: 0,
             ctime: 0,
             mtime: 0,
-            created: 0,
+            children_created: 0,
             version: 0,
             aversion: 0,
             children,
         };
-        store.put(b"/", &head(OPEN_ACL, 1), Some(b""));
-        store.put(b"/zookeeper", &head(OPEN_ACL, 2), Some(b""));
-        store.put(b"/zookeeper/quota", &head(OPEN_ACL, 0), Some(b""));
+        store.put(b"/", &meta(OPEN_ACL, 1), Some(b""));
+        store.put(b"/zookeeper", &meta(OPEN_ACL, 2), Some(b""));
+        store.put(b"/zookeeper/quota", &meta(OPEN_ACL, 0), Some(b""));
         // Stays empty in a cluster of one. Otherwise `kind::CONFIG` fills it.
-        let config = Head { aversion: -1, ..head(READ_ONLY_ACL, 0) };
+        let config = NodeMeta { aversion: -1, ..meta(READ_ONLY_ACL, 0) };
         store.put(b"/zookeeper/config", &config, Some(b""));
         store
     }
@@ -122,89 +122,89 @@ impl Store {
     }
 
     /// Looks up the metadata of many znodes. It visits them in key order, so it need not keep the leaves that it reads from the disk.
-    pub fn heads<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], Head> {
+    pub fn node_metas<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], NodeMeta> {
         let (mut paths, mut view) = (Vec::from_iter(paths), self.view());
         paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
-        let head = |path| {
-            view.tables[NODES].trim_loans();
-            Some((path, view.node(path)?.head()))
+        let meta = |path| {
+            view.tables[NODES].trim_read_cache();
+            Some((path, view.node(path)?.meta()))
         };
-        paths.into_iter().filter_map(head).collect()
+        paths.into_iter().filter_map(meta).collect()
     }
 
-    pub fn acl_list(&self, number: u32) -> &[u8] {
-        match number {
+    pub fn acl(&self, acl_id: u32) -> &[u8] {
+        match acl_id {
             OPEN_ACL => acl::OPEN,
             READ_ONLY_ACL => acl::READ_ONLY,
-            _ => &self.tables[ACLS].get(&number.to_be_bytes()).expect("a node's list is in the table")[8..],
+            _ => &self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a node's list is in the table")[8..],
         }
     }
 
-    /// Finds or allocates the number of an ACL. A new ACL has no references until a znode is written with it.
-    pub fn acl_number(&mut self, list: &[u8]) -> u32 {
-        if list == acl::OPEN {
+    /// Finds or allocates the id of an ACL. A new ACL has no references until a znode is written with it.
+    pub fn intern_acl(&mut self, acl: &[u8]) -> u32 {
+        if acl == acl::OPEN {
             return OPEN_ACL;
         }
-        if list == acl::READ_ONLY {
+        if acl == acl::READ_ONLY {
             return READ_ONLY_ACL;
         }
-        if let Some(&number) = self.acl_numbers.get(list) {
-            return number;
+        if let Some(&acl_id) = self.acl_ids.get(acl) {
+            return acl_id;
         }
-        let number = self.free_acl();
-        self.tables[ACLS].put(&number.to_be_bytes(), &[&[0; 8], list].concat());
-        self.acl_numbers.insert(list.to_vec(), number);
-        self.unused.push(number);
-        number
+        let acl_id = self.next_acl_id();
+        self.tables[ACLS].put(&acl_id.to_be_bytes(), &[&[0; 8], acl].concat());
+        self.acl_ids.insert(acl.to_vec(), acl_id);
+        self.unused_acls.push(acl_id);
+        acl_id
     }
 
-    /// The number after the highest in use, or the first gap if the highest is `u32::MAX`.
-    fn free_acl(&self) -> u32 {
-        let highest = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| acl_of(&key));
-        let Some(highest) = highest else { return FIRST_OWN_ACL };
+    /// The id after the highest in use, or the lowest free id if the highest is `u32::MAX`.
+    fn next_acl_id(&self) -> u32 {
+        let highest = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| decode_acl_id(&key));
+        let Some(highest) = highest else { return FIRST_CUSTOM_ACL };
         if highest < u32::MAX {
             return highest + 1;
         }
-        let mut free = FIRST_OWN_ACL;
+        let mut candidate = FIRST_CUSTOM_ACL;
         for (key, _) in self.tables[ACLS].ascend(Bound::Unbounded) {
-            if acl_of(&key) != free {
+            if decode_acl_id(&key) != candidate {
                 break;
             }
-            free += 1;
+            candidate += 1;
         }
-        free
+        candidate
     }
 
-    fn count_acl(&mut self, number: u32, up: bool) {
-        if number < FIRST_OWN_ACL {
+    fn update_acl_refs(&mut self, acl_id: u32, increment: bool) {
+        if acl_id < FIRST_CUSTOM_ACL {
             return;
         }
-        let value = self.tables[ACLS].get(&number.to_be_bytes()).expect("a node's list is in the table");
+        let value = self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a node's list is in the table");
         self.spend(1 + value.len() / BYTES_PER_VISIT);
         self.work.add(value.len() as u64);
         let mut value = value.to_vec();
-        let users = u64::from_le_bytes(value[..8].try_into().unwrap());
-        let users = if up { users + 1 } else { users - 1 };
-        if users == 0 {
-            self.unused.push(number);
+        let ref_count = u64::from_le_bytes(value[..8].try_into().unwrap());
+        let ref_count = if increment { ref_count + 1 } else { ref_count - 1 };
+        if ref_count == 0 {
+            self.unused_acls.push(acl_id);
         }
-        value[..8].copy_from_slice(&users.to_le_bytes());
-        self.tables[ACLS].put(&number.to_be_bytes(), &value);
+        value[..8].copy_from_slice(&ref_count.to_le_bytes());
+        self.tables[ACLS].put(&acl_id.to_be_bytes(), &value);
     }
 
     /// Removes unreferenced ACLs. Runs only at the end of a command, because a rollback may need them. Returns false if it needs
     /// another turn.
-    pub fn sweep(&mut self) -> bool {
-        while let Some(number) = self.unused.pop() {
-            if self.is_tired() {
-                self.unused.push(number);
+    pub fn remove_unused_acls(&mut self) -> bool {
+        while let Some(acl_id) = self.unused_acls.pop() {
+            if self.is_budget_exhausted() {
+                self.unused_acls.push(acl_id);
                 return false;
             }
             self.spend(1);
-            let key = number.to_be_bytes();
+            let key = acl_id.to_be_bytes();
             let Some(value) = self.tables[ACLS].get(&key) else { continue };
             if value[..8] == [0; 8] {
-                self.acl_numbers.remove(&value[8..]);
+                self.acl_ids.remove(&value[8..]);
                 self.tables[ACLS].remove(&key);
             }
         }
@@ -212,24 +212,24 @@ impl Store {
     }
 
     pub fn begin_turn(&mut self) {
-        self.left.store(WRITES, Ordering::Relaxed);
-        self.tables[NODES].trim_loans();
+        self.budget.store(WRITES_PER_TURN, Ordering::Relaxed);
+        self.tables[NODES].trim_read_cache();
     }
 
     pub fn spend(&self, writes: usize) {
-        let left = self.left.load(Ordering::Relaxed);
-        self.left.store(left.saturating_sub(writes), Ordering::Relaxed);
+        let budget = self.budget.load(Ordering::Relaxed);
+        self.budget.store(budget.saturating_sub(writes), Ordering::Relaxed);
     }
 
     /// Whether the turn's budget is used up.
-    pub fn is_tired(&self) -> bool {
-        self.left.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()
+    pub fn is_budget_exhausted(&self) -> bool {
+        self.budget.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()
     }
 
     /// Charges a write to the budget and, during a multi, saves the znode's previous record.
-    fn remember(&mut self, key: &[u8]) {
+    fn record_undo(&mut self, key: &[u8]) {
         // Estimate the cost from the size of the last record written.
-        self.spend(1 + self.record.len() / BYTES_PER_VISIT);
+        self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
         if let Some(undo) = &mut self.undo
             && !undo.contains_key(key)
         {
@@ -240,97 +240,97 @@ impl Store {
     }
 
     /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
-    pub fn put(&mut self, path: &[u8], head: &Head, data: Option<&[u8]>) {
+    pub fn put(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
         with_key(path, |key| {
             let old = self.tables[NODES].get(key).map(Node::new);
-            let (known, old_acl) = (old.is_some(), old.map(Node::acl));
-            self.remember(key);
-            head.write(data, &mut self.record);
-            self.tables[NODES].put(table_key(key), &self.record);
-            if !known {
-                self.adopt(path, head.kind);
+            let (existed, old_acl) = (old.is_some(), old.map(Node::acl));
+            self.record_undo(key);
+            meta.write(data, &mut self.record_buf);
+            self.tables[NODES].put(table_key(key), &self.record_buf);
+            if !existed {
+                self.add_to_indexes(path, meta.kind);
             }
-            if old_acl != Some(head.acl) {
-                self.count_acl(head.acl, true);
+            if old_acl != Some(meta.acl) {
+                self.update_acl_refs(meta.acl, true);
                 if let Some(old) = old_acl {
-                    self.count_acl(old, false);
+                    self.update_acl_refs(old, false);
                 }
             }
         });
     }
 
     /// Inserts a znode that must not exist.
-    pub fn insert(&mut self, path: &[u8], head: &Head, data: Option<&[u8]>) {
+    pub fn insert(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
         with_key(path, |key| {
-            self.remember(key);
-            head.write(data, &mut self.record);
-            let known = self.tables[NODES].put(table_key(key), &self.record);
-            assert!(!known, "an insert found a node in its place");
+            self.record_undo(key);
+            meta.write(data, &mut self.record_buf);
+            let existed = self.tables[NODES].put(table_key(key), &self.record_buf);
+            assert!(!existed, "an insert found a node in its place");
         });
-        self.adopt(path, head.kind);
-        self.count_acl(head.acl, true);
+        self.add_to_indexes(path, meta.kind);
+        self.update_acl_refs(meta.acl, true);
     }
 
     /// Replaces an existing znode. Its kind and ACL must stay the same.
-    pub fn replace(&mut self, path: &[u8], head: &Head, data: Option<&[u8]>) {
+    pub fn replace(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
         with_key(path, |key| {
-            self.remember(key);
-            head.write(data, &mut self.record);
-            let known = self.tables[NODES].put(table_key(key), &self.record);
-            assert!(known, "a replacement found no node");
+            self.record_undo(key);
+            meta.write(data, &mut self.record_buf);
+            let existed = self.tables[NODES].put(table_key(key), &self.record_buf);
+            assert!(existed, "a replacement found no node");
         });
     }
 
     /// Replaces the metadata of an existing znode and keeps its data.
-    pub fn put_head(&mut self, path: &[u8], head: &Head) {
+    pub fn put_meta(&mut self, path: &[u8], meta: &NodeMeta) {
         with_key(path, |key| {
-            self.remember(key);
+            self.record_undo(key);
             let old = self.tables[NODES].get(key).expect("the node is there");
             self.work.add(old.len() as u64);
-            head.write(Node::new(old).data(), &mut self.record);
-            self.tables[NODES].put(table_key(key), &self.record);
+            meta.write(Node::new(old).data(), &mut self.record_buf);
+            self.tables[NODES].put(table_key(key), &self.record_buf);
         });
     }
 
     pub fn remove(&mut self, path: &[u8]) {
         with_key(path, |key| {
-            self.remember(key);
+            self.record_undo(key);
             let node = Node::new(self.tables[NODES].get(key).expect("the node is there"));
-            let (kind, list) = (node.kind(), node.acl());
+            let (kind, acl) = (node.kind(), node.acl());
             self.tables[NODES].remove(key);
-            self.disown(path, kind);
-            self.count_acl(list, false);
+            self.remove_from_indexes(path, kind);
+            self.update_acl_refs(acl, false);
         });
     }
 
-    /// Takes a session's ephemeral paths out of the index. Call `remove_disowned` for each to delete the znodes.
-    pub fn disown_all(&mut self, session: u64) -> BTreeSet<Vec<u8>> {
-        let own = self.ephemerals.remove(&session).unwrap_or_default();
-        self.ephemeral_count -= own.len() as u64;
-        own
+    /// Takes a session's ephemeral paths out of the index. Call `remove_ephemeral` for each to delete the znodes.
+    pub fn take_ephemerals(&mut self, session: u64) -> BTreeSet<Vec<u8>> {
+        let owned = self.ephemerals.remove(&session).unwrap_or_default();
+        self.ephemeral_count -= owned.len() as u64;
+        owned
     }
 
-    /// Deletes a znode returned by `disown_all`. `list` is its ACL number. Must not be called during a multi.
-    pub fn remove_disowned(&mut self, path: &[u8], list: u32) {
+    /// Deletes a znode returned by `take_ephemerals`. `acl` is the znode's ACL id. Must not be called during a multi.
+    pub fn remove_ephemeral(&mut self, path: &[u8], acl: u32) {
         assert!(self.undo.is_none(), "a session ends in the middle of a multi");
         self.spend(1);
-        let known = with_key(path, |key| self.tables[NODES].remove(key));
-        assert!(known, "an ephemeral was listed and not there");
+        let existed = with_key(path, |key| self.tables[NODES].remove(key));
+        assert!(existed, "an ephemeral was listed and not there");
         if let Some(path) = quota::limited_path(path) {
             self.quotas.remove(path);
         }
-        self.count_acl(list, false);
+        self.update_acl_refs(acl, false);
     }
 
-    fn adopt(&mut self, path: &[u8], kind: Kind) {
+    fn add_to_indexes(&mut self, path: &[u8], kind: NodeKind) {
         match kind {
-            Kind::Plain => {}
-            Kind::Ephemeral { session } => {
+            NodeKind::Persistent => {}
+            NodeKind::Ephemeral { session } => {
                 self.ephemerals.entry(session).or_default().insert(path.to_vec());
                 self.ephemeral_count += 1;
             }
-            Kind::Container | Kind::Ttl { .. } => {
-                self.mortals.insert(path.to_vec());
+            NodeKind::Container | NodeKind::Ttl { .. } => {
+                self.reapable.insert(path.to_vec());
             }
         }
         if let Some(path) = quota::limited_path(path) {
@@ -338,19 +338,19 @@ impl Store {
         }
     }
 
-    fn disown(&mut self, path: &[u8], kind: Kind) {
+    fn remove_from_indexes(&mut self, path: &[u8], kind: NodeKind) {
         match kind {
-            Kind::Plain => {}
-            Kind::Ephemeral { session } => {
-                let own = self.ephemerals.get_mut(&session).expect("ephemerals are listed by session");
-                own.remove(path);
-                if own.is_empty() {
+            NodeKind::Persistent => {}
+            NodeKind::Ephemeral { session } => {
+                let owned = self.ephemerals.get_mut(&session).expect("ephemerals are listed by session");
+                owned.remove(path);
+                if owned.is_empty() {
                     self.ephemerals.remove(&session);
                 }
                 self.ephemeral_count -= 1;
             }
-            Kind::Container | Kind::Ttl { .. } => {
-                self.mortals.remove(path);
+            NodeKind::Container | NodeKind::Ttl { .. } => {
+                self.reapable.remove(path);
             }
         }
         if let Some(path) = quota::limited_path(path) {
@@ -359,7 +359,7 @@ impl Store {
     }
 
     /// Starts recording changes for a rollback.
-    pub fn begin(&mut self) {
+    pub fn begin_txn(&mut self) {
         self.undo = Some(BTreeMap::new());
     }
 
@@ -368,18 +368,18 @@ impl Store {
         self.undo = None;
     }
 
-    /// Keeps the changes since `begin` or, with `back`, rolls them back. Returns false if it needs another turn.
-    pub fn end(&mut self, back: bool) -> bool {
+    /// Commits the changes made since `begin_txn`, or undoes them if `rollback` is set. Returns false if it needs another turn.
+    pub fn end_txn(&mut self, rollback: bool) -> bool {
         let Some(mut undo) = self.undo.take() else {
-            assert!(!back, "a multi failed after it had dropped its undo log");
+            assert!(!rollback, "a multi failed after it had dropped its undo log");
             return true;
         };
         while let Some((key, old)) = undo.pop_first() {
-            if back {
+            if rollback {
                 self.spend(1 + old.as_ref().map_or(0, Vec::len) / BYTES_PER_VISIT);
                 self.restore(&key, old);
             }
-            if self.is_tired() {
+            if self.is_budget_exhausted() {
                 self.undo = Some(undo);
                 return false;
             }
@@ -389,39 +389,39 @@ impl Store {
 
     fn restore(&mut self, key: &[u8], old: Option<Vec<u8>>) {
         let mut path = Vec::new();
-        paths::path_of(key, &mut path);
-        let facts = |record: &[u8]| (Node::new(record).kind(), Node::new(record).acl());
-        let new = self.tables[NODES].get(key).map(facts);
+        paths::key_to_path(key, &mut path);
+        let kind_and_acl = |record_buf: &[u8]| (Node::new(record_buf).kind(), Node::new(record_buf).acl());
+        let new = self.tables[NODES].get(key).map(kind_and_acl);
         match &old {
             Some(old) => drop(self.tables[NODES].put(table_key(key), old)),
             None => drop(self.tables[NODES].remove(key)),
         }
-        let old = old.as_deref().map(facts);
+        let old = old.as_deref().map(kind_and_acl);
         if old.map(|old| old.0) != new.map(|new| new.0) {
-            new.inspect(|&(kind, _)| self.disown(&path, kind));
-            old.inspect(|&(kind, _)| self.adopt(&path, kind));
+            new.inspect(|&(kind, _)| self.remove_from_indexes(&path, kind));
+            old.inspect(|&(kind, _)| self.add_to_indexes(&path, kind));
         }
         if old.map(|old| old.1) != new.map(|new| new.1) {
-            if let Some((_, list)) = old
+            if let Some((_, acl)) = old
                 && (new.is_some() || !planted::is(Bug::ForgetListUser))
             {
-                self.count_acl(list, true);
+                self.update_acl_refs(acl, true);
             }
-            new.inspect(|&(_, list)| self.count_acl(list, false));
+            new.inspect(|&(_, acl)| self.update_acl_refs(acl, false));
         }
     }
 
     /// A session's ephemeral paths after `after`, in order.
     pub fn ephemerals_of(&self, session: u64, after: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let behind = (Bound::Excluded(after), Bound::Unbounded);
-        let own = self.ephemerals.get(&session);
-        own.into_iter().flat_map(move |own| own.range::<[u8], _>(behind)).map(Vec::as_slice)
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        let owned = self.ephemerals.get(&session);
+        owned.into_iter().flat_map(move |owned| owned.range::<[u8], _>(range)).map(Vec::as_slice)
     }
 
     /// This session's ephemeral paths after `path`, followed by those of all later sessions.
     pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
         let later = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
-        let later = later.flat_map(|(session, own)| own.iter().map(|path| (*session, path.as_slice())));
+        let later = later.flat_map(|(session, owned)| owned.iter().map(|path| (*session, path.as_slice())));
         self.ephemerals_of(session, path).map(move |path| (session, path)).chain(later)
     }
 
@@ -433,86 +433,91 @@ impl Store {
         self.ephemeral_count
     }
 
-    pub fn mortals(&self) -> &BTreeSet<Vec<u8>> {
-        &self.mortals
+    pub fn reapable(&self) -> &BTreeSet<Vec<u8>> {
+        &self.reapable
     }
 
     pub fn quotas(&self) -> &BTreeSet<Vec<u8>> {
         &self.quotas
     }
 
-    /// Visits the znodes whose keys extend the prefix `start`, resuming from `place` and charging each to `visits`. Returns true
-    /// when it has finished. Otherwise it has visited at least one znode. `each` returns its own cost in visits.
-    pub fn visit(
+    /// Visits the znodes whose keys extend `prefix`, resuming from `cursor` and charging each to `visits`. Returns true when the
+    /// scan is complete. An incomplete call visits at least one znode. `visitor` returns its own cost in visits.
+    pub fn scan_prefix(
         &self,
-        start: &[u8],
-        place: &mut Resume,
+        prefix: &[u8],
+        cursor: &mut QueryCursor,
         visits: &mut usize,
-        mut each: impl FnMut(&mut Resume, Key<'_>, Node<'_>) -> usize,
+        mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
     ) -> bool {
         let from =
-            if place.key.is_empty() { Bound::Included(start) } else { Bound::Excluded(&place.key[..]) };
-        for (key, record) in self.tables[NODES].ascend(from) {
-            if !key.starts_with(start) {
+            if cursor.key.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&cursor.key[..]) };
+        for (key, record_buf) in self.tables[NODES].ascend(from) {
+            if !key.starts_with(prefix) {
                 break;
             }
-            if key.len() > start.len().max(1) {
-                let cost = each(place, key, Node::new(record));
-                place.scanned += 1 + cost as u64 / 8;
+            if key.len() > prefix.len().max(1) {
+                let cost = visitor(cursor, key, Node::new(record_buf));
+                cursor.scanned += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
                 if *visits == 0 || self.tables[NODES].should_pause() {
                     *visits = 0;
-                    key.copy_to(&mut place.key);
+                    key.copy_to(&mut cursor.key);
                     return false;
                 }
             }
         }
-        place.key.clear();
+        cursor.key.clear();
         true
     }
 
-    /// Visits the names of a znode's children in byte order. See `visit`.
+    /// Visits the names of a znode's children in byte order. See `scan_prefix`.
     pub fn children(
         &self,
         path: &[u8],
-        place: &mut Resume,
+        cursor: &mut QueryCursor,
         visits: &mut usize,
-        mut each: impl FnMut(&[u8]),
+        mut visitor: impl FnMut(&[u8]),
     ) -> bool {
-        let (start, mut name) = (paths::children_start(path), Vec::new());
-        self.visit(&start, place, visits, |_, key, _| {
+        let (prefix, mut name) = (paths::children_prefix(path), Vec::new());
+        self.scan_prefix(&prefix, cursor, visits, |_, key, _| {
             key.copy_to(&mut name);
-            each(&name[start.len()..]);
+            visitor(&name[prefix.len()..]);
             0
         })
     }
 
-    /// Visits a znode's children after the name `after`, until `each` returns false.
-    pub fn children_after(&self, path: &[u8], after: &[u8], mut each: impl FnMut(&[u8], Node<'_>) -> bool) {
-        let start = paths::children_start(path);
-        let from = [&start, after].concat();
+    /// Visits a znode's children after the name `after`, until `visitor` returns false.
+    pub fn children_after(
+        &self,
+        path: &[u8],
+        after: &[u8],
+        mut visitor: impl FnMut(&[u8], Node<'_>) -> bool,
+    ) {
+        let prefix = paths::children_prefix(path);
+        let from = [&prefix, after].concat();
         let mut name = Vec::new();
         // Exclude `from`, which is the root itself or the last child on the previous page.
-        for (key, record) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
+        for (key, record_buf) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
             key.copy_to(&mut name);
-            if !name.starts_with(&start) || !each(&name[start.len()..], Node::new(record)) {
+            if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record_buf)) {
                 return;
             }
         }
     }
 
-    /// Counts a znode's descendants and the bytes of their data. See `visit`.
-    pub fn below(&self, path: &[u8], place: &mut Resume, visits: &mut usize) -> bool {
-        for start in paths::descendants_starts(path).iter().skip(place.part) {
-            let through = self.visit(start, place, visits, |place, _, node| {
-                place.count += 1;
-                place.bytes += node.data().map_or(0, <[u8]>::len) as u64;
+    /// Counts a znode's descendants and the bytes of their data. See `scan_prefix`.
+    pub fn count_descendants(&self, path: &[u8], cursor: &mut QueryCursor, visits: &mut usize) -> bool {
+        for prefix in paths::descendant_prefixes(path).iter().skip(cursor.part) {
+            let is_done = self.scan_prefix(prefix, cursor, visits, |cursor, _, node| {
+                cursor.count += 1;
+                cursor.bytes += node.data().map_or(0, <[u8]>::len) as u64;
                 0
             });
-            if !through {
+            if !is_done {
                 return false;
             }
-            place.part += 1;
+            cursor.part += 1;
         }
         true
     }
@@ -520,17 +525,17 @@ impl Store {
     /// Rebuilds the derived indexes from the tables.
     pub fn rebuild(&mut self) -> Result<(), &'static str> {
         let mut tables = std::mem::take(&mut self.tables);
-        let noted = tables[NODES].take_notes();
+        let summaries = tables[NODES].take_summaries();
         *self = Store::default();
-        let (mut flat, mut path) = (Vec::new(), Vec::new());
-        for (key, record) in noted.as_ref().unwrap_or(&tables[NODES]).ascend(Bound::Unbounded) {
-            key.copy_to(&mut flat);
-            if !flat.contains(&0) {
+        let (mut key_buf, mut path) = (Vec::new(), Vec::new());
+        for (key, record_buf) in summaries.as_ref().unwrap_or(&tables[NODES]).ascend(Bound::Unbounded) {
+            key.copy_to(&mut key_buf);
+            if !key_buf.contains(&0) {
                 return Err("a znode's key is malformed");
             }
-            let node = Node::checked(record).ok_or("a node's record is short")?;
-            paths::path_of(&flat, &mut path);
-            self.adopt(&path, node.kind());
+            let node = Node::try_new(record_buf).ok_or("a node's record is short")?;
+            paths::key_to_path(&key_buf, &mut path);
+            self.add_to_indexes(&path, node.kind());
         }
         if planted::is(Bug::LoseQuotasByLoad) {
             self.quotas.clear();
@@ -539,20 +544,21 @@ impl Store {
             if key.len() != 4 || value.len() < 12 {
                 return Err("an access list's record is short");
             }
-            self.acl_numbers.insert(value[8..].to_vec(), acl_of(&key));
+            self.acl_ids.insert(value[8..].to_vec(), decode_acl_id(&key));
         }
         self.tables = tables;
         Ok(())
     }
 }
 
-/// Checkpoints note the znodes that `adopt` puts into an index, without their data.
-pub fn note_indexed(key: Key<'_>, record: &[u8]) -> Option<usize> {
+/// The length of a record's summary in a checkpoint: the metadata without the data. Only znodes that `add_to_indexes` may index
+/// have a summary.
+pub fn summary_len(key: Key<'_>, record: &[u8]) -> Option<usize> {
     let node = Node::new(record);
-    (node.kind() != Kind::Plain || key.starts_with(quota::ROOT))
+    (node.kind() != NodeKind::Persistent || key.starts_with(quota::ROOT))
         .then(|| record.len() - node.data().map_or(0, <[u8]>::len))
 }
 
-fn acl_of(key: &quorate_state::Key<'_>) -> u32 {
+fn decode_acl_id(key: &quorate_state::Key<'_>) -> u32 {
     u32::from_be_bytes(key.to_vec().try_into().expect("numbers of lists have four bytes"))
 }

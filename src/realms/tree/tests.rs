@@ -1,6 +1,6 @@
 //! Tests of the tree's semantics, using encoded client requests.
 
-mod away;
+mod eviction;
 mod random;
 mod work;
 mod world;
@@ -12,7 +12,7 @@ use super::acl::{self, Scheme, perm};
 use super::jute::{Reader, Stat, Write};
 use super::ops::{code, kind, op};
 use super::store::table;
-use super::{ENDING_NODES, Settings};
+use super::{EXPIRING_NODES_MAX, Settings};
 use crate::Realm;
 
 #[test]
@@ -23,11 +23,11 @@ fn a_fresh_tree_matches_zookeeper() {
     let zookeeper = world.stat("/zookeeper").unwrap();
     assert_eq!((zookeeper.cversion, zookeeper.num_children), (-2, 2));
     assert_eq!(world.children("/"), ["zookeeper"]);
-    assert_eq!(world.query(op::GET_ALL_CHILDREN_NUMBER, &versioned("/", 0)), (0, vec![0, 0, 0, 3]));
+    assert_eq!(world.query(op::GET_ALL_CHILDREN_NUMBER, &versioned_record("/", 0)), (0, vec![0, 0, 0, 3]));
 }
 
 #[test]
-fn children_count_in_both_versions_and_number_sequences() {
+fn child_changes_update_cversion_and_sequence_numbers() {
     let mut world = World::new();
     world.create("/x", 0).unwrap();
     assert_eq!(world.delete("/x", -1), 0);
@@ -48,13 +48,13 @@ fn children_count_in_both_versions_and_number_sequences() {
 fn stats_record_each_change() {
     let mut world = World::new();
     world.create("/n", 0).unwrap();
-    let made = world.tree.zxid() as i64;
+    let create_zxid = world.tree.zxid() as i64;
     let stat = world.set("/n", b"", 0).unwrap();
-    assert_eq!((stat.czxid, stat.mzxid, stat.pzxid), (made, made + 1, made));
+    assert_eq!((stat.czxid, stat.mzxid, stat.pzxid), (create_zxid, create_zxid + 1, create_zxid));
     assert_eq!((stat.version, stat.data_length), (1, 0));
-    assert_eq!(stat.mtime, world.at.wall_ms as i64);
+    assert_eq!(stat.mtime, world.ctx.wall_ms as i64);
     assert_eq!(world.set("/n", b"", 0), Err(code::BAD_VERSION));
-    assert_eq!(world.tree.zxid() as i64, made + 2, "a refused command has its zxid too");
+    assert_eq!(world.tree.zxid() as i64, create_zxid + 2, "a refused command has its zxid too");
     assert_eq!(world.delete("/n", 0), code::BAD_VERSION);
     assert_eq!(world.stat("/n").unwrap(), stat);
 }
@@ -81,7 +81,7 @@ fn checks_run_in_the_same_order_as_in_zookeeper() {
         assert_eq!(world.create(path, flags), Err(err), "{path:?}");
     }
     let no_acl = create_record("/no/b", b"", &0i32.to_be_bytes(), 0);
-    assert_eq!(world.client(op::CREATE, &no_acl).0, code::INVALID_ACL, "the list before the parent");
+    assert_eq!(world.apply_request(op::CREATE, &no_acl).0, code::INVALID_ACL, "the list before the parent");
     for (path, err) in [
         ("/", code::BAD_ARGUMENTS),
         ("/zookeeper/quota", code::BAD_ARGUMENTS),
@@ -103,24 +103,24 @@ fn checks_run_in_the_same_order_as_in_zookeeper() {
 #[test]
 fn a_session_ends_with_all_its_ephemerals_in_one_command() {
     let mut world = World::new();
-    let keeper = world.session;
+    let first_session = world.session;
     world.create("/p", 0).unwrap();
-    world.session = world.open();
+    world.session = world.open_session();
     world.create("/p/e1", 1).unwrap();
     world.create("/p/e2", 1).unwrap();
     world.create("/p/stays", 0).unwrap();
     assert_eq!(world.stat("/p/e1").unwrap().ephemeral_owner as u64, world.session);
-    let gone = world.session;
-    world.session = keeper;
+    let expired_session = world.session;
+    world.session = first_session;
     world.events.clear();
-    world.expire(gone);
+    world.expire(expired_session);
     assert_eq!(world.events, ["-/p/e1", "-/p/e2", "ended"]);
     assert_eq!(world.children("/p"), ["stays"]);
     assert_eq!(world.stat("/p").unwrap().pzxid, world.tree.zxid() as i64);
-    world.session = gone;
+    world.session = expired_session;
     assert_eq!(world.create("/late", 0), Err(code::SESSION_EXPIRED));
     world.events.clear();
-    world.expire(gone);
+    world.expire(expired_session);
     assert!(world.events.is_empty(), "the second end of a session is none");
 }
 
@@ -128,19 +128,19 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
 #[test]
 fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
-    let (keeper, second) = (world.session, world.open());
+    let (first_session, second) = (world.session, world.open_session());
     let mut payload = Vec::new();
     payload.put_i64(second as i64);
     payload.put_i32(10_000);
-    world.at.ticks = Nanos::from_millis(9_999);
-    assert_eq!(world.command(kind::ATTACH_SESSION, &payload).0, 0);
-    world.at.ticks = Nanos::from_millis(10_000);
-    for session in [keeper, second] {
-        world.command(kind::EXPIRE_SESSION, &session.to_be_bytes());
+    world.ctx.ticks = Nanos::from_millis(9_999);
+    assert_eq!(world.apply_command(kind::ATTACH_SESSION, &payload).0, 0);
+    world.ctx.ticks = Nanos::from_millis(10_000);
+    for session in [first_session, second] {
+        world.apply_command(kind::EXPIRE_SESSION, &session.to_be_bytes());
     }
-    assert!(world.tree.has_session(second) && !world.tree.has_session(keeper));
-    world.at.ticks = Nanos::from_millis(19_998);
-    world.command(kind::EXPIRE_SESSION, &second.to_be_bytes());
+    assert!(world.tree.has_session(second) && !world.tree.has_session(first_session));
+    world.ctx.ticks = Nanos::from_millis(19_998);
+    world.apply_command(kind::EXPIRE_SESSION, &second.to_be_bytes());
     assert!(world.tree.has_session(second), "9,999 ms after its handshake");
     world.expire(second);
     assert!(!world.tree.has_session(second));
@@ -150,21 +150,21 @@ fn a_reconnected_session_does_not_expire() {
 #[test]
 fn deleting_many_ephemerals_updates_their_parents_correctly() {
     let mut world = World::new();
-    let keeper = world.session;
+    let first_session = world.session;
     for path in ["/p", "/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits"] {
         world.create(path, 0).unwrap();
     }
     world.create("/zookeeper/quota/q/zookeeper_stats", 0).unwrap();
-    world.session = world.open();
+    world.session = world.open_session();
     for path in ["/e", "/p/e1", "/p/e2", "/q/e1", "/q/e2", "/q/e3"] {
         world.create(path, 1).unwrap();
     }
     world.create("/q/stays", 0).unwrap();
-    let gone = std::mem::replace(&mut world.session, keeper);
+    let expired_session = std::mem::replace(&mut world.session, first_session);
     world.events.clear();
-    world.expire(gone);
-    let told = ["-/e", "-/p/e1", "-/p/e2", "-/q/e1", "-/q/e2", "-/q/e3", "ended"];
-    assert_eq!(world.events, told);
+    world.expire(expired_session);
+    let expected = ["-/e", "-/p/e1", "-/p/e2", "-/q/e1", "-/q/e2", "-/q/e3", "ended"];
+    assert_eq!(world.events, expected);
     let zxid = world.tree.zxid() as i64;
     for (path, children, cversion) in [("/", 3, 3), ("/p", 0, 4), ("/q", 1, 7)] {
         let stat = world.stat(path).unwrap();
@@ -172,7 +172,7 @@ fn deleting_many_ephemerals_updates_their_parents_correctly() {
     }
     let usage = world.data("/zookeeper/quota/q/zookeeper_stats");
     assert!(usage.starts_with("count=2,"), "{usage}");
-    world.tree.audit().unwrap();
+    world.tree.check_invariants().unwrap();
 }
 
 #[test]
@@ -184,14 +184,14 @@ fn only_the_edge_that_owns_a_session_may_write_for_it() {
     let before = world.tree.zxid();
     world.origin = origin(2);
     assert_eq!(world.create("/a", 0), Err(code::SESSION_MOVED));
-    assert_eq!(world.command(kind::ATTACH_SESSION, &payload).0, 0);
+    assert_eq!(world.apply_command(kind::ATTACH_SESSION, &payload).0, 0);
     assert_eq!(world.events.pop().as_deref(), Some("moved"));
     assert!(world.create("/a", 0).is_ok());
     world.origin = origin(1);
     assert_eq!(world.delete("/a", -1), code::SESSION_MOVED);
     assert_eq!(world.tree.zxid(), before + 3, "moving has no zxid");
     payload[0] = 77;
-    assert_eq!(world.command(kind::ATTACH_SESSION, &payload).0, code::SESSION_EXPIRED);
+    assert_eq!(world.apply_command(kind::ATTACH_SESSION, &payload).0, code::SESSION_EXPIRED);
 }
 
 #[test]
@@ -199,14 +199,14 @@ fn a_multi_is_all_or_nothing() {
     let mut world = World::new();
     world.create("/m", 0).unwrap();
     let before = digest(&mut world.tree);
-    let private = list(31, "digest", "u:h");
+    let private_acl = encode_acl(31, "digest", "u:h");
     world.events.clear();
     let (err, body) = world.multi(&[
-        (op::CREATE, create_record("/m/a", b"1", &private, 1)),
+        (op::CREATE, create_record("/m/a", b"1", &private_acl, 1)),
         (op::CREATE2, create_record("/m/a", b"2", acl::OPEN, 0)),
-        (op::DELETE, versioned("/m", -1)),
+        (op::DELETE, versioned_record("/m", -1)),
     ]);
-    assert_eq!((err, results(&body)), (0, vec![0, code::NODE_EXISTS, -2]));
+    assert_eq!((err, multi_errors(&body)), (0, vec![0, code::NODE_EXISTS, -2]));
     assert!(world.events.is_empty(), "a failed multi fires nothing");
     let zxid = world.tree.zxid;
     world.tree.zxid -= 1;
@@ -223,8 +223,8 @@ fn a_multi_is_all_or_nothing() {
             record.put_i32(0);
             record
         }),
-        (op::CHECK, versioned("/m/p", 1)),
-        (op::DELETE, versioned("/m/p/s-0000000000", 0)),
+        (op::CHECK, versioned_record("/m/p", 1)),
+        (op::DELETE, versioned_record("/m/p/s-0000000000", 0)),
     ]);
     assert_eq!(err, 0);
     assert_eq!(world.events, ["+/m/p", "+/m/p/s-0000000000", "=/m/p", "-/m/p/s-0000000000"]);
@@ -234,36 +234,36 @@ fn a_multi_is_all_or_nothing() {
     assert_eq!(&body[..9], &[0, 0, 0, 1, 0, 0, 0, 0, 0]);
 
     assert_eq!(world.multi(&[]), (0, vec![255, 255, 255, 255, 1, 255, 255, 255, 255]));
-    assert_eq!(world.multi(&[(op::GET_DATA, watched("/m"))]).0, code::MARSHALLING_ERROR);
-    assert_eq!(world.multi(&[(op::SET_ACL, watched("/m"))]).0, code::MARSHALLING_ERROR);
+    assert_eq!(world.multi(&[(op::GET_DATA, read_record("/m"))]).0, code::MARSHALLING_ERROR);
+    assert_eq!(world.multi(&[(op::SET_ACL, read_record("/m"))]).0, code::MARSHALLING_ERROR);
 }
 
 #[test]
 fn acls_protect_nodes_and_are_reference_counted() {
     let mut world = World::new();
     assert!(world.ids.add(Scheme::Digest, b"u:h"));
-    let own = create_record("/mine", b"secret", &list(31, "auth", ""), 0);
-    assert_eq!(world.client(op::CREATE, &own).0, 0);
-    let (err, body) = world.query(op::GET_ACL, &versioned("/mine", 0));
-    assert_eq!((err, &body[..body.len() - 68]), (0, &list(31, "digest", "u:h")[..]));
-    let clean = std::mem::take(&mut world.ids);
-    assert_eq!(world.query(op::GET_DATA, &watched("/mine")).0, code::NO_AUTH);
+    let create_request = create_record("/mine", b"secret", &encode_acl(31, "auth", ""), 0);
+    assert_eq!(world.apply_request(op::CREATE, &create_request).0, 0);
+    let (err, body) = world.query(op::GET_ACL, &versioned_record("/mine", 0));
+    assert_eq!((err, &body[..body.len() - 68]), (0, &encode_acl(31, "digest", "u:h")[..]));
+    let saved_ids = std::mem::take(&mut world.ids);
+    assert_eq!(world.query(op::GET_DATA, &read_record("/mine")).0, code::NO_AUTH);
     assert_eq!(world.stat("/mine"), Err(code::NO_AUTH));
     assert_eq!(world.create("/mine/c", 0), Err(code::NO_AUTH));
     assert_eq!(world.set("/mine", b"", 7), Err(code::NO_AUTH), "permission before the version");
     assert_eq!(world.delete("/mine", -1), 0, "deleting asks the parent");
-    world.ids = clean;
+    world.ids = saved_ids;
     assert_eq!(world.tree.store.tables[table::ACLS].len(), 0, "the unused ACL is removed");
 
-    assert_eq!(world.client(op::CREATE, &own).0, 0);
+    assert_eq!(world.apply_request(op::CREATE, &create_request).0, 0);
     let mut set = Vec::new();
     set.put_bytes(b"/mine");
-    set.extend_from_slice(&list(perm::READ, "world", "anyone"));
+    set.extend_from_slice(&encode_acl(perm::READ, "world", "anyone"));
     set.put_i32(0);
-    let (err, body) = world.client(op::SET_ACL, &set);
+    let (err, body) = world.apply_request(op::SET_ACL, &set);
     let stat = Stat::read(&mut Reader::new(&body)).unwrap();
     assert_eq!((err, stat.aversion, stat.version), (0, 1, 0));
-    assert_eq!(world.client(op::SET_ACL, &set).0, code::NO_AUTH);
+    assert_eq!(world.apply_request(op::SET_ACL, &set).0, code::NO_AUTH);
     assert_eq!(world.tree.store.tables[table::ACLS].len(), 0);
 }
 
@@ -274,32 +274,32 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     world.create("/c/x", 0).unwrap();
     let mut ttl = create_record("/t", b"", acl::OPEN, 5);
     ttl.put_i64(1000);
-    assert_eq!(world.client(op::CREATE_TTL, &ttl).0, 0);
+    assert_eq!(world.apply_request(op::CREATE_TTL, &ttl).0, 0);
     assert_eq!(world.stat("/t").unwrap().ephemeral_owner, 0);
-    let mut due = Vec::new();
-    world.tree.lead(Nanos(5));
+    let mut due_commands = Vec::new();
+    world.tree.on_become_leader(Nanos(5));
     let minute = |n: u64| Nanos::from_millis(60_000 * n + 1);
-    world.tree.touch(world.session, minute(1));
-    world.tree.due(minute(1), 100, &mut due);
-    assert_eq!(due, [(kind::REAP, b"/t".to_vec())], "the container has a child");
+    world.tree.keep_alive(world.session, minute(1));
+    world.tree.poll_due_commands(minute(1), 100, &mut due_commands);
+    assert_eq!(due_commands, [(kind::REAP, b"/t".to_vec())], "the container has a child");
     assert_eq!(world.delete("/c/x", -1), 0);
-    due.clear();
-    world.tree.touch(world.session, minute(2));
-    world.tree.due(minute(2), 100, &mut due);
-    assert_eq!(due.len(), 2);
+    due_commands.clear();
+    world.tree.keep_alive(world.session, minute(2));
+    world.tree.poll_due_commands(minute(2), 100, &mut due_commands);
+    assert_eq!(due_commands.len(), 2);
     world.create("/c/y", 0).unwrap();
-    world.at.ticks = Nanos::from_millis(1001);
+    world.ctx.ticks = Nanos::from_millis(1001);
     world.set("/t", b"", -1).unwrap();
-    for (kind, path) in &due {
-        world.command(*kind, path);
+    for (kind, path) in &due_commands {
+        world.apply_command(*kind, path);
     }
     assert_eq!(world.children("/"), ["c", "t", "zookeeper"], "neither is due when its command comes");
-    world.at.ticks = Nanos::from_millis(2002);
+    world.ctx.ticks = Nanos::from_millis(2002);
     world.events.clear();
-    world.command(kind::REAP, b"/t");
+    world.apply_command(kind::REAP, b"/t");
     assert_eq!(world.events, ["-/t"]);
-    world.command(kind::SETTINGS, &[Settings { ttl_nodes: false, enforce_quota: true }.to_byte()]);
-    assert_eq!(world.client(op::CREATE_TTL, &ttl).0, code::UNIMPLEMENTED);
+    world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: false, enforce_quota: true }.to_byte()]);
+    assert_eq!(world.apply_request(op::CREATE_TTL, &ttl).0, code::UNIMPLEMENTED);
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn quotas_are_tracked_and_enforced() {
         acl::OPEN,
         0,
     );
-    assert_eq!(world.client(op::CREATE, &limits).0, 0);
+    assert_eq!(world.apply_request(op::CREATE, &limits).0, 0);
     world.create("/zookeeper/quota/q/zookeeper_stats", 0).unwrap();
     let stats = |world: &World| world.data("/zookeeper/quota/q/zookeeper_stats");
     assert_eq!(stats(&world), "count=2,bytes=8");
@@ -323,7 +323,7 @@ fn quotas_are_tracked_and_enforced() {
     world.create("/q/over", 0).unwrap();
     assert_eq!(stats(&world), "count=4,bytes=16", "limits are not enforced unless asked for");
     world.delete("/q/over", -1);
-    world.command(kind::SETTINGS, &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()]);
+    world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()]);
     assert_eq!(world.create("/q/over", 0), Err(code::QUOTA_EXCEEDED));
     assert!(world.set("/q/a", b"12345678", -1).is_ok());
     assert_eq!(world.set("/q/b", b"123456789", -1), Err(code::QUOTA_EXCEEDED));
@@ -334,7 +334,7 @@ fn quotas_are_tracked_and_enforced() {
 
 /// Release 0.2.0 counted a stats znode twice if it was inside its own quota. Clusters with mixed releases need the same result.
 #[test]
-fn a_quota_that_governs_itself_counts_as_it_always_did() {
+fn self_referential_quota_keeps_legacy_count() {
     let mut world = World::new();
     for path in ["", "/zookeeper_limits", "/zookeeper_stats"] {
         world.create(&format!("/zookeeper/quota/zookeeper{path}"), 0).unwrap();
@@ -357,50 +357,54 @@ fn quota_usage_wraps_at_the_largest_number() {
 fn silent_sessions_expire_but_never_early() {
     let mut world = World::new();
     let ms = Nanos::from_millis;
-    world.tree.lead(ms(7));
-    let second = world.open();
-    let mut due = Vec::new();
-    world.tree.due(ms(100), 10, &mut due);
-    assert!(world.tree.touch(second, ms(4000)));
-    world.tree.due(ms(10_006), 10, &mut due);
-    assert!(due.is_empty());
-    assert!(world.tree.next_due() <= ms(10_007));
-    world.tree.due(ms(10_007), 10, &mut due);
-    assert_eq!(due, [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]);
-    assert!(!world.tree.touch(world.session, ms(10_028)), "its end is on the way");
-    due.clear();
-    world.tree.due(ms(13_999), 10, &mut due);
-    assert!(due.is_empty());
-    world.tree.due(ms(14_000), 10, &mut due);
-    assert_eq!(due.len(), 1);
-    world.tree.lead(ms(20_000));
-    assert!(world.tree.touch(world.session, ms(20_001)), "a new reign starts anew");
+    world.tree.on_become_leader(ms(7));
+    let second = world.open_session();
+    let mut due_commands = Vec::new();
+    world.tree.poll_due_commands(ms(100), 10, &mut due_commands);
+    assert!(world.tree.keep_alive(second, ms(4000)));
+    world.tree.poll_due_commands(ms(10_006), 10, &mut due_commands);
+    assert!(due_commands.is_empty());
+    assert!(world.tree.next_deadline() <= ms(10_007));
+    world.tree.poll_due_commands(ms(10_007), 10, &mut due_commands);
+    assert_eq!(due_commands, [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]);
+    assert!(!world.tree.keep_alive(world.session, ms(10_028)), "its end is on the way");
+    due_commands.clear();
+    world.tree.poll_due_commands(ms(13_999), 10, &mut due_commands);
+    assert!(due_commands.is_empty());
+    world.tree.poll_due_commands(ms(14_000), 10, &mut due_commands);
+    assert_eq!(due_commands.len(), 1);
+    world.tree.on_become_leader(ms(20_000));
+    assert!(world.tree.keep_alive(world.session, ms(20_001)), "a new reign starts anew");
 }
 
 /// Regression: a fixed limit of 128 expiries at a time ended ten thousand sessions 600 ms late.
 #[test]
 fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     let mut world = World::new();
-    let ids: Vec<u64> = (0..3000).map(|_| world.open()).collect();
-    world.tree.lead(Nanos(0));
-    let mut due = Vec::new();
-    world.tree.due(Nanos::from_millis(60_000), 1024, &mut due);
-    assert_eq!(due.len(), 1024, "none has an ephemeral");
+    let ids: Vec<u64> = (0..3000).map(|_| world.open_session()).collect();
+    world.tree.on_become_leader(Nanos(0));
+    let mut due_commands = Vec::new();
+    world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
+    assert_eq!(due_commands.len(), 1024, "none has an ephemeral");
     for n in 0..60_000 {
         world.session = ids[n % ids.len()];
         world.create(&format!("/e{n}"), 1).unwrap();
     }
-    world.tree.lead(Nanos(0));
-    due.clear();
-    world.tree.due(Nanos::from_millis(60_000), 1024, &mut due);
-    assert_eq!(due.len(), ENDING_NODES / 20, "the mean of all sessions is 19, as one has none");
-    let ended = due.len();
-    world.tree.due(Nanos::from_millis(60_000), 1024, &mut due);
-    assert_eq!(due.len(), ended, "until those have ended");
+    world.tree.on_become_leader(Nanos(0));
+    due_commands.clear();
+    world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
+    assert_eq!(
+        due_commands.len(),
+        EXPIRING_NODES_MAX / 20,
+        "the mean of all sessions is 19, as one has none"
+    );
+    let proposed = due_commands.len();
+    world.tree.poll_due_commands(Nanos::from_millis(60_000), 1024, &mut due_commands);
+    assert_eq!(due_commands.len(), proposed, "until those have ended");
 }
 
 #[test]
-fn a_returning_client_learns_what_it_missed() {
+fn set_watches_reports_missed_events() {
     let mut world = World::new();
     for path in ["/same", "/changed", "/gone", "/parent"] {
         world.create(path, 0).unwrap();
@@ -424,7 +428,7 @@ fn a_malformed_command_changes_nothing() {
     let before = digest(&mut world.tree);
     for code in [op::CREATE, op::DELETE, op::SET_DATA, op::SET_ACL, op::MULTI, op::CHECK] {
         for payload in [&b""[..], b"\0", b"\0\0", b"\0\0\0\0\0\x05/", b"\xff\xff\xff"] {
-            let (err, _) = world.command(code as u8, payload);
+            let (err, _) = world.apply_command(code as u8, payload);
             assert!(err == code::MARSHALLING_ERROR, "{code} {payload:?} {err}");
         }
     }

@@ -1,27 +1,29 @@
-//! Limits the work of a multi. All other writes wait for it, and a client can repeat one that fails as often as it likes.
+//! Limits the work of a multi. A multi blocks all other writes, and a client can repeat a failing multi indefinitely.
 //!
-//! The unit is one byte copied. Only work that does not depend on the size of the request counts. The sum decides the outcome, so it
-//! must be the same on all members, however they divide the command into turns. A change of these numbers needs a feature level.
+//! The unit of work is one byte copied. Only work that is not bounded by the size of the request counts. The total determines the
+//! outcome, so it must be the same on all members, regardless of how they split the command into turns. Changing these constants
+//! requires a new feature level.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// From `LIMITS_LEVEL` on, a multi fails instead of beginning another part after this much work.
 pub const MULTI_MAX: u64 = 64 << 20;
-/// The work of deleting and restoring one znode of a subtree, apart from its bytes.
-pub const REMOVAL: u64 = 16 << 10;
+/// The fixed cost of deleting and restoring one znode of a subtree.
+pub const REMOVAL_COST: u64 = 16 << 10;
 /// The work of counting one znode for a quota.
-pub const COUNT: u64 = 256;
+pub const COUNT_COST: u64 = 256;
 
-/// The work of parsing an ACL or a quota. Those of ordinary length are free.
-pub fn of_parsing(text: &[u8]) -> u64 {
+/// The work of parsing an ACL or a quota. The first 512 bytes are free.
+pub fn parse_cost(text: &[u8]) -> u64 {
     16 * text.len().saturating_sub(512) as u64
 }
 
-/// A running sum of work, of which only differences matter. Atomic only because pictures are shared between threads.
+/// A running total of work. Only the difference between two readings is meaningful. The counter is atomic only because read views
+/// are shared between threads.
 #[derive(Default)]
-pub struct Meter(AtomicU64);
+pub struct WorkMeter(AtomicU64);
 
-impl Meter {
+impl WorkMeter {
     pub fn read(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -30,12 +32,12 @@ impl Meter {
         self.0.store(self.read().wrapping_add(work), Ordering::Relaxed);
     }
 
-    pub fn since(&self, reading: u64) -> u64 {
-        self.read().wrapping_sub(reading)
+    pub fn since(&self, start: u64) -> u64 {
+        self.read().wrapping_sub(start)
     }
 
-    /// The same in visits, by which reads are divided into turns.
-    pub fn visits_since(&self, reading: u64) -> usize {
-        (self.read().saturating_sub(reading) >> 10) as usize
+    /// Like `since`, converted to visits, the unit of a query's budget.
+    pub fn visits_since(&self, start: u64) -> usize {
+        (self.read().saturating_sub(start) >> 10) as usize
     }
 }

@@ -2,28 +2,30 @@
 
 use quorate_base::Nanos;
 
-use super::ops::{self, Action, Change, Event, Node, Shape, code, flag};
-use super::{ENDS, EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, NODES, Refused, V2, key_of, path_of, steps};
+use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
+use super::{
+    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes,
+    path_to_key,
+};
 use crate::reply::{self, Status};
-use crate::{Effects, Stamp};
+use crate::{ApplyContext, Effects};
 
 /// TTLs are capped at this many seconds, about 34 years.
 const TTL_MAX: u64 = 1 << 30;
 
-/// The key in `ENDS` for a node that expires at `until`.
-pub(super) fn end_of(until: u64, key: &[u8]) -> Vec<u8> {
-    [&until.to_be_bytes()[..], key].concat()
+/// The key in `EXPIRIES` for a node that expires at `expires_at`.
+pub(super) fn expiry_key(expires_at: u64, key: &[u8]) -> Vec<u8> {
+    [&expires_at.to_be_bytes()[..], key].concat()
 }
 
-pub(super) fn time_of(end: &[u8]) -> Nanos {
-    Nanos(end.first_chunk().map_or(0, |word| u64::from_be_bytes(*word)))
+pub(super) fn expiry_time(expiry: &[u8]) -> Nanos {
+    Nanos(expiry.first_chunk().map_or(0, |word| u64::from_be_bytes(*word)))
 }
 
-/// Whether the change has a valid path.
-pub(super) fn is_sound(change: &Change<'_>) -> bool {
+pub(super) fn has_valid_path(change: &Change<'_>) -> bool {
     let path = change.path;
-    let is_sound = path.is_empty() || path[0] == b'/' && path.last() != Some(&b'/');
-    is_sound && path.len() <= ops::PATH_MAX && !path.contains(&0)
+    let is_well_formed = path.is_empty() || path[0] == b'/' && path.last() != Some(&b'/');
+    is_well_formed && path.len() <= ops::PATH_MAX && !path.contains(&0)
 }
 
 // A key has at most 30 bytes besides the path: an expiry time, a generated name and a separator.
@@ -34,33 +36,33 @@ fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
 }
 
 /// Checks the conditions `prevValue` and `prevIndex`.
-fn compare(change: &Change<'_>, node: &Node<'_>) -> Result<(), Refused> {
-    let (index, value) = (change.old_index, change.old_value);
-    let fits = [value.is_empty() || value == node.value, index == 0 || index == node.modified];
-    let of_value = [b"[", value, b" != ", node.value, b"]"].concat();
-    let of_index = format!("[{index} != {}]", node.modified).into_bytes();
-    let cause = match fits {
+fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError> {
+    let (index, value) = (change.prev_index, change.prev_value);
+    let matches = [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
+    let value_mismatch = [b"[", value, b" != ", node.value, b"]"].concat();
+    let index_mismatch = format!("[{index} != {}]", node.modified_index).into_bytes();
+    let cause = match matches {
         [true, true] => return Ok(()),
-        [false, true] => of_value,
-        [true, false] => of_index,
-        [false, false] => [&of_value[..], b" ", &of_index].concat(),
+        [false, true] => value_mismatch,
+        [true, false] => index_mismatch,
+        [false, false] => [&value_mismatch[..], b" ", &index_mismatch].concat(),
     };
     Err((code::TEST_FAILED, cause))
 }
 
 /// A validated change with all its effects.
-struct Step {
+struct Mutation {
     path: Vec<u8>,
     event: Vec<u8>,
     /// The encoded node and its expiry. `None` deletes the node and its descendants.
     node: Option<(Vec<u8>, u64)>,
     /// The expiry of the replaced node.
-    old_until: u64,
+    old_expires_at: u64,
     /// `Some` notifies watchers. `Some(true)` means that a directory was deleted, which affects watchers below it too.
-    change: Option<bool>,
+    notify: Option<bool>,
 }
 
-impl Step {
+impl Mutation {
     fn new(
         now: Nanos,
         action: Action,
@@ -68,54 +70,61 @@ impl Step {
         path: &[u8],
         node: &Node<'_>,
         old: Option<&Node<'_>>,
-    ) -> Step {
+    ) -> Mutation {
         let flags = flags & flag::REFRESH;
         let (mut event, mut stored) = (Vec::new(), Vec::new());
         Event::begin(&mut event, action, flags, now.0);
-        Event::put(&mut event, path, node);
-        old.into_iter().for_each(|old| Event::put(&mut event, path, old));
-        let goes = matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
+        Event::put_node(&mut event, path, node);
+        old.into_iter().for_each(|old| Event::put_node(&mut event, path, old));
+        let is_deletion = matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
         node.encode(&mut stored);
-        Step {
+        Mutation {
             path: path.to_vec(),
             event,
-            node: (!goes).then_some((stored, node.until)),
-            old_until: old.map_or(0, |old| old.until),
-            change: (flags == 0).then_some(goes && node.is_dir()),
+            node: (!is_deletion).then_some((stored, node.expires_at)),
+            old_expires_at: old.map_or(0, |old| old.expires_at),
+            notify: (flags == 0).then_some(is_deletion && node.is_dir()),
         }
     }
 }
 
 impl V2 {
-    pub(super) fn change(
+    pub(super) fn apply_change(
         &mut self,
-        at: &Stamp,
+        ctx: &ApplyContext,
         change: &Change<'_>,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
-        let is_below = change.flags & flag::IN_ORDER != 0;
-        if change.path.is_empty() && !is_below && change.action != Action::CompareAndDelete {
+    ) -> Result<(), OpError> {
+        let is_in_order = change.flags & flag::IN_ORDER != 0;
+        if change.path.is_empty() && !is_in_order && change.action != Action::CompareAndDelete {
             return Err((code::READ_ONLY, b"/".to_vec()));
         }
-        let step = match change.action {
-            Action::Create | Action::Set => self.create(at, change)?,
-            Action::Update | Action::Swap => self.update(at, change)?,
-            _ => self.delete(at, change)?,
+        let mutation = match change.action {
+            Action::Create | Action::Set => self.create(ctx, change)?,
+            Action::Update | Action::CompareAndSwap => self.update(ctx, change)?,
+            _ => self.delete(ctx, change)?,
         };
-        self.take(step, effects);
+        self.commit(mutation, effects);
         Ok(())
     }
 
     /// Builds a node at the next index, with the given TTL.
-    fn fresh<'a>(&self, at: &Stamp, ttl_s: Option<u64>, shape: Shape, value: &'a [u8]) -> Node<'a> {
+    fn new_node<'a>(
+        &self,
+        ctx: &ApplyContext,
+        ttl_s: Option<u64>,
+        kind: NodeKind,
+        value: &'a [u8],
+    ) -> Node<'a> {
         let next = self.index + 1;
-        let node = Node { shape, created: next, modified: next, until: 0, expires_ms: 0, value };
+        let node =
+            Node { kind, created_index: next, modified_index: next, expires_at: 0, expires_ms: 0, value };
         let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX)) else { return node };
-        let until = at.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
-        Node { until, expires_ms: at.wall_ms + ttl_s * 1000, ..node }
+        let expires_at = ctx.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
+        Node { expires_at, expires_ms: ctx.wall_ms + ttl_s * 1000, ..node }
     }
 
-    fn create(&mut self, at: &Stamp, change: &Change<'_>) -> Result<Step, Refused> {
+    fn create(&mut self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
         let Change { action, flags, .. } = *change;
         let mut path = change.path.to_vec();
         if flags & flag::IN_ORDER != 0 {
@@ -126,95 +135,103 @@ impl V2 {
             Ok(node) if node.is_dir() => return Err((code::NOT_A_FILE, path)),
             Ok(node) => Some(node),
             Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
-            Err(refused) => return Err(refused),
+            Err(error) => return Err(error),
         };
-        let kept = old.filter(|_| flags & flag::REFRESH != 0);
+        let refreshed = old.filter(|_| flags & flag::REFRESH != 0);
         let is_dir = flags & flag::DIR != 0;
-        let (shape, value) = if is_dir { (Shape::Dir, &[][..]) } else { (Shape::File, change.value) };
-        let node =
-            self.fresh(at, change.ttl_s, shape, kept.filter(|_| !is_dir).map_or(value, |old| old.value));
-        let step = Step::new(at.ticks, action, flags, &path, &node, old.as_ref());
-        let mut above = Vec::new();
-        self.fresh(at, None, Shape::Dir, &[]).encode(&mut above);
-        for key in steps(&path).filter(|step| step.len() < path.len()).map(key_of) {
+        let (kind, value) = if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
+        let node = self.new_node(
+            ctx,
+            change.ttl_s,
+            kind,
+            refreshed.filter(|_| !is_dir).map_or(value, |old| old.value),
+        );
+        let step = Mutation::new(ctx.ticks, action, flags, &path, &node, old.as_ref());
+        let mut parent_record = Vec::new();
+        self.new_node(ctx, None, NodeKind::Dir, &[]).encode(&mut parent_record);
+        for key in path_prefixes(&path).filter(|step| step.len() < path.len()).map(path_to_key) {
             if !self.tables[NODES].contains(&key) {
-                self.tables[NODES].put(table_key(&key), &above);
+                self.tables[NODES].put(table_key(&key), &parent_record);
             }
         }
         Ok(step)
     }
 
-    fn update(&self, at: &Stamp, change: &Change<'_>) -> Result<Step, Refused> {
+    fn update(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
         let old = self.find(path)?;
-        if old.is_dir() && (action == Action::Swap || !change.value.is_empty()) {
+        if old.is_dir() && (action == Action::CompareAndSwap || !change.value.is_empty()) {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
-        compare(change, &old)?;
+        check_conditions(change, &old)?;
         let value = if flags & flag::REFRESH != 0 { old.value } else { change.value };
-        let node = Node { created: old.created, ..self.fresh(at, change.ttl_s, old.shape, value) };
-        Ok(Step::new(at.ticks, action, flags, path, &node, Some(&old)))
+        let node =
+            Node { created_index: old.created_index, ..self.new_node(ctx, change.ttl_s, old.kind, value) };
+        Ok(Mutation::new(ctx.ticks, action, flags, path, &node, Some(&old)))
     }
 
-    fn delete(&self, at: &Stamp, change: &Change<'_>) -> Result<Step, Refused> {
+    fn delete(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
         let old = self.find(path)?;
         if old.is_dir() && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0) {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
-        if flags & flag::RECURSIVE == 0 && self.tables[NODES].prefixed(&key_of(path)).nth(1).is_some() {
+        if flags & flag::RECURSIVE == 0 && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some()
+        {
             return Err((code::NOT_EMPTY, path.to_vec()));
         }
-        compare(change, &old)?;
-        Ok(self.end(at, action, path, &old))
+        check_conditions(change, &old)?;
+        Ok(self.deletion(ctx, action, path, &old))
     }
 
-    fn end(&self, at: &Stamp, action: Action, path: &[u8], old: &Node<'_>) -> Step {
-        let shape = if old.is_dir() { Shape::Dir } else { Shape::Gone };
-        let node = Node { created: old.created, ..self.fresh(at, None, shape, &[]) };
-        Step::new(at.ticks, action, 0, path, &node, Some(old))
+    fn deletion(&self, ctx: &ApplyContext, action: Action, path: &[u8], old: &Node<'_>) -> Mutation {
+        let kind = if old.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
+        let node = Node { created_index: old.created_index, ..self.new_node(ctx, None, kind, &[]) };
+        Mutation::new(ctx.ticks, action, 0, path, &node, Some(old))
     }
 
-    /// Deletes an expired node. `end` is its key in `ENDS`, which no longer exists if the TTL has changed since.
-    pub(super) fn expire(&mut self, at: &Stamp, end: &[u8], effects: &mut Effects) {
-        let key = end.get(8..).unwrap_or_default();
-        let node = self.node(key).filter(|_| self.tables[ENDS].contains(end));
-        let Some(step) = node.map(|node| self.end(at, Action::Expire, &path_of(key), &node)) else {
-            return reply::bare(&mut effects.reply, Status::Ok, self.index);
+    /// Deletes an expired node. `expiry` is the node's key in `EXPIRIES`. Does nothing if the TTL has changed since the expiry
+    /// was proposed.
+    pub(super) fn expire(&mut self, ctx: &ApplyContext, expiry: &[u8], effects: &mut Effects) {
+        let key = expiry.get(8..).unwrap_or_default();
+        let node = self.node(key).filter(|_| self.tables[EXPIRIES].contains(expiry));
+        let Some(mutation) = node.map(|node| self.deletion(ctx, Action::Expire, &key_to_path(key), &node))
+        else {
+            return reply::write_status(&mut effects.reply, Status::Ok, self.index);
         };
-        self.count(Action::Expire, false);
-        self.take(step, effects);
+        self.count_action(Action::Expire, false);
+        self.commit(mutation, effects);
     }
 
-    fn take(&mut self, step: Step, effects: &mut Effects) {
-        let key = key_of(&step.path);
-        match step.node {
-            Some((node, until)) => {
-                self.tables[ENDS].remove(&end_of(step.old_until, &key));
-                if until > 0 {
-                    let end = end_of(until, &key);
-                    self.tables[ENDS].put(table_key(&end), &[]);
-                    self.proposed = end.min(std::mem::take(&mut self.proposed));
+    fn commit(&mut self, mutation: Mutation, effects: &mut Effects) {
+        let key = path_to_key(&mutation.path);
+        match mutation.node {
+            Some((node, expires_at)) => {
+                self.tables[EXPIRIES].remove(&expiry_key(mutation.old_expires_at, &key));
+                if expires_at > 0 {
+                    let expiry = expiry_key(expires_at, &key);
+                    self.tables[EXPIRIES].put(table_key(&expiry), &[]);
+                    self.expiry_cursor = expiry.min(std::mem::take(&mut self.expiry_cursor));
                 }
                 self.tables[NODES].put(table_key(&key), &node);
             }
-            None => self.removing = Some(key),
+            None => self.removal_prefix = Some(key),
         }
         self.index += 1;
         let events = &mut self.tables[EVENTS];
-        events.put(&self.index.to_be_bytes(), &step.event);
+        events.put(&self.index.to_be_bytes(), &mutation.event);
         while events.len() > EVENTS_MAX || events.len() > 1 && events.bytes() > EVENT_BYTES_MAX {
             let oldest = events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
             events.remove(&oldest);
         }
-        if effects.is_wanted() {
+        if effects.needs_reply() {
             let start = reply::begin(&mut effects.reply);
-            effects.reply.extend_from_slice(&step.event);
+            effects.reply.extend_from_slice(&mutation.event);
             reply::finish(&mut effects.reply, start, Status::Ok, 0, self.index);
         }
-        if let Some(is_end) = step.change {
-            effects.changes.push(u8::from(is_end));
-            effects.changes.extend_from_slice(&step.path);
+        if let Some(is_dir_deleted) = mutation.notify {
+            effects.changes.push(u8::from(is_dir_deleted));
+            effects.changes.extend_from_slice(&mutation.path);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The realm's commands, queries and events.
 //!
 //! Every reply has the header from `realms::reply`, with the index in place of the revision. The body is an event or, with
-//! `reply_flag::REFUSED`, an etcd error code (u16) and its cause.
+//! `reply_flag::ERROR`, an etcd error code (u16) and its cause.
 
 /// Kinds of commands.
 pub mod kind {
@@ -14,9 +14,9 @@ pub mod kind {
 }
 
 pub mod reply_flag {
-    pub const REFUSED: u16 = 1;
-    /// The result has a node with a TTL. Retry with `flag::TIMED` after a `kind::CLOCK`.
-    pub const WHEN: u16 = 2;
+    pub const ERROR: u16 = 1;
+    /// The result has a node with a TTL. Retry with `flag::AFTER_CLOCK` after a `kind::CLOCK`.
+    pub const NEEDS_CLOCK: u16 = 2;
 }
 
 /// etcd's error codes.
@@ -29,7 +29,7 @@ pub mod code {
     pub const READ_ONLY: u16 = 107;
     pub const NOT_EMPTY: u16 = 108;
     pub const INTERNAL: u16 = 300;
-    pub const CLEARED: u16 = 401;
+    pub const EVENT_INDEX_CLEARED: u16 = 401;
 }
 
 /// The action of a request or an event.
@@ -41,7 +41,7 @@ pub enum Action {
     Set = 2,
     Update = 3,
     Delete = 4,
-    Swap = 5,
+    CompareAndSwap = 5,
     CompareAndDelete = 6,
     Expire = 7,
 }
@@ -52,7 +52,7 @@ pub const ACTIONS: [(Action, &str); 8] = [
     (Action::Set, "set"),
     (Action::Update, "update"),
     (Action::Delete, "delete"),
-    (Action::Swap, "compareAndSwap"),
+    (Action::CompareAndSwap, "compareAndSwap"),
     (Action::CompareAndDelete, "compareAndDelete"),
     (Action::Expire, "expire"),
 ];
@@ -72,7 +72,7 @@ pub mod flag {
     /// Changes only the TTL and notifies no watchers. The event carries this flag too.
     pub const REFRESH: u8 = 8;
     /// Marks a query that follows a `kind::CLOCK`.
-    pub const TIMED: u8 = 16;
+    pub const AFTER_CLOCK: u8 = 16;
 }
 
 /// The maximum length of a path. A path starts with a slash and does not end with one. The root's path is empty.
@@ -86,131 +86,157 @@ pub struct Change<'a> {
     pub path: &'a [u8],
     pub value: &'a [u8],
     /// The expected index and value. 0 and an empty value match anything.
-    pub old_index: u64,
-    pub old_value: &'a [u8],
+    pub prev_index: u64,
+    pub prev_value: &'a [u8],
 }
 
 /// Whether a command may make the state larger.
-pub fn adds(kind: u8, payload: &[u8]) -> bool {
+pub fn adds_data(kind: u8, payload: &[u8]) -> bool {
     let change = Change::decode(payload).filter(|_| kind == kind::CHANGE);
     change.is_some_and(|change| !matches!(change.action, Action::Delete | Action::CompareAndDelete))
 }
 
-fn word(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+fn read_u64(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
-fn half(bytes: &[u8], at: usize) -> usize {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes")) as usize
+fn read_u32(bytes: &[u8], offset: usize) -> usize {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes")) as usize
 }
 
 impl<'a> Change<'a> {
-    /// `action u8, flags u8, zero u16, path length u32, old value's length u32, ttl_s u64, old_index u64, path, old value,
-    /// value`. A `ttl_s` of `u64::MAX` means no TTL.
+    /// Appends `action u8, flags u8, zero u16, path length u32, prev_value length u32, ttl_s u64, prev_index u64, path,
+    /// prev_value, value`. A `ttl_s` of `u64::MAX` means no TTL.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[self.action as u8, self.flags, 0, 0]);
         out.extend_from_slice(&(self.path.len() as u32).to_le_bytes());
-        out.extend_from_slice(&(self.old_value.len() as u32).to_le_bytes());
+        out.extend_from_slice(&(self.prev_value.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.ttl_s.unwrap_or(u64::MAX).to_le_bytes());
-        out.extend_from_slice(&self.old_index.to_le_bytes());
-        [self.path, self.old_value, self.value].into_iter().for_each(|part| out.extend_from_slice(part));
+        out.extend_from_slice(&self.prev_index.to_le_bytes());
+        [self.path, self.prev_value, self.value].into_iter().for_each(|part| out.extend_from_slice(part));
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Change<'a>> {
-        let (head, rest) = bytes.split_first_chunk::<28>()?;
-        let (path, rest) = rest.split_at_checked(half(head, 4))?;
-        let (old_value, value) = rest.split_at_checked(half(head, 8))?;
-        let ttl_s = Some(word(head, 12)).filter(|ttl| *ttl != u64::MAX);
-        let action = Action::from_byte(head[0])?;
-        Some(Change { action, flags: head[1], ttl_s, path, value, old_index: word(head, 20), old_value })
+        let (header, rest) = bytes.split_first_chunk::<28>()?;
+        let (path, rest) = rest.split_at_checked(read_u32(header, 4))?;
+        let (prev_value, value) = rest.split_at_checked(read_u32(header, 8))?;
+        let ttl_s = Some(read_u64(header, 12)).filter(|ttl| *ttl != u64::MAX);
+        let action = Action::from_byte(header[0])?;
+        Some(Change {
+            action,
+            flags: header[1],
+            ttl_s,
+            path,
+            value,
+            prev_index: read_u64(header, 20),
+            prev_value,
+        })
     }
 }
 
-/// A read: `which u8, flags u8, since u64, live u64, path`.
+/// A read, encoded as `kind u8, flags u8, wait_index u64, live_index u64, path`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Query<'a> {
-    pub which: Which,
+    pub kind: QueryKind,
     pub flags: u8,
     pub path: &'a [u8],
     /// For events, the first index to return. 0 means the next index.
-    pub since: u64,
+    pub wait_index: u64,
     /// The index at which the watcher began to wait. From there on, events of hidden nodes are omitted.
-    pub live: u64,
+    pub live_index: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Which {
+pub enum QueryKind {
     Node = 0,
     /// The first matching event. The body is empty if there is none.
     Event = 1,
-    /// The request statistics: see `Counts`.
-    Counts = 2,
+    /// The request statistics. See `ActionCounts`.
+    Stats = 2,
 }
 
 impl<'a> Query<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&[self.which as u8, self.flags]);
-        out.extend_from_slice(&self.since.to_le_bytes());
-        out.extend_from_slice(&self.live.to_le_bytes());
+        out.extend_from_slice(&[self.kind as u8, self.flags]);
+        out.extend_from_slice(&self.wait_index.to_le_bytes());
+        out.extend_from_slice(&self.live_index.to_le_bytes());
         out.extend_from_slice(self.path);
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Query<'a>> {
-        let (head, path) = bytes.split_first_chunk::<18>()?;
-        let which = [Which::Node, Which::Event, Which::Counts].into_iter().find(|w| *w as u8 == head[0])?;
-        Some(Query { which, flags: head[1], path, since: word(head, 2), live: word(head, 10) })
+        let (header, path) = bytes.split_first_chunk::<18>()?;
+        let kind = [QueryKind::Node, QueryKind::Event, QueryKind::Stats]
+            .into_iter()
+            .find(|candidate| *candidate as u8 == header[0])?;
+        Some(Query {
+            kind,
+            flags: header[1],
+            path,
+            wait_index: read_u64(header, 2),
+            live_index: read_u64(header, 10),
+        })
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Shape {
+pub enum NodeKind {
     File = 0,
     Dir = 1,
     /// A deleted file, which has no value.
-    Gone = 2,
+    Deleted = 2,
 }
 
-/// A node without its path: `shape u8, created u64, modified u64, until u64, expires_ms u64, value`.
+/// A node without its path, encoded as `kind u8, created_index u64, modified_index u64, expires_at u64, expires_ms u64, value`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node<'a> {
-    pub shape: Shape,
-    pub created: u64,
-    pub modified: u64,
+    pub kind: NodeKind,
+    pub created_index: u64,
+    pub modified_index: u64,
     /// The expiry in cluster time, or 0 without a TTL.
-    pub until: u64,
+    pub expires_at: u64,
     /// The expiry by the leader's wall clock, for display.
     pub expires_ms: u64,
     pub value: &'a [u8],
 }
 
 impl<'a> Node<'a> {
-    pub const ROOT: Node<'static> =
-        Node { shape: Shape::Dir, created: 0, modified: 0, until: 0, expires_ms: 0, value: &[] };
+    pub const ROOT: Node<'static> = Node {
+        kind: NodeKind::Dir,
+        created_index: 0,
+        modified_index: 0,
+        expires_at: 0,
+        expires_ms: 0,
+        value: &[],
+    };
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.shape as u8);
-        for word in [self.created, self.modified, self.until, self.expires_ms] {
+        out.push(self.kind as u8);
+        for word in [self.created_index, self.modified_index, self.expires_at, self.expires_ms] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         out.extend_from_slice(self.value);
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Node<'a>> {
-        let (head, value) = bytes.split_first_chunk::<33>()?;
-        let shape = [Shape::File, Shape::Dir, Shape::Gone].into_iter().find(|s| *s as u8 == head[0])?;
-        let [created, modified, until, expires_ms] = [1, 9, 17, 25].map(|at| word(head, at));
-        Some(Node { shape, created, modified, until, expires_ms, value })
+        let (header, value) = bytes.split_first_chunk::<33>()?;
+        let kind = [NodeKind::File, NodeKind::Dir, NodeKind::Deleted]
+            .into_iter()
+            .find(|candidate| *candidate as u8 == header[0])?;
+        let [created_index, modified_index, expires_at, expires_ms] =
+            [1, 9, 17, 25].map(|offset| read_u64(header, offset));
+        Some(Node { kind, created_index, modified_index, expires_at, expires_ms, value })
     }
 
     pub fn is_dir(&self) -> bool {
-        self.shape == Shape::Dir
+        self.kind == NodeKind::Dir
     }
 }
 
-/// `action u8, flags u8, now u64`, then nodes, each as `path length u32, node's length u32, path, node`. A change has the new
-/// node and the previous one, if any. `Get` has the requested node and its descendants.
+/// The result of a request, encoded as `action u8, flags u8, now u64` and a list of nodes, each as `path length u32, node length
+/// u32, path, node`. A change lists the new node and the previous one, if any. `Get` lists the requested node and its
+/// descendants.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
     pub action: Action,
@@ -226,7 +252,7 @@ impl<'a> Event<'a> {
         out.extend_from_slice(&now.to_le_bytes());
     }
 
-    pub fn put(out: &mut Vec<u8>, path: &[u8], node: &Node<'_>) {
+    pub fn put_node(out: &mut Vec<u8>, path: &[u8], node: &Node<'_>) {
         out.extend_from_slice(&(path.len() as u32).to_le_bytes());
         out.extend_from_slice(&(node.value.len() as u32 + 33).to_le_bytes());
         out.extend_from_slice(path);
@@ -234,16 +260,21 @@ impl<'a> Event<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Event<'a>> {
-        let (head, nodes) = bytes.split_first_chunk::<10>()?;
-        Some(Event { action: Action::from_byte(head[0])?, flags: head[1], now: word(head, 2), nodes })
+        let (header, nodes) = bytes.split_first_chunk::<10>()?;
+        Some(Event {
+            action: Action::from_byte(header[0])?,
+            flags: header[1],
+            now: read_u64(header, 2),
+            nodes,
+        })
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = (&'a [u8], Node<'a>)> + use<'a> {
         let mut rest = self.nodes;
         std::iter::from_fn(move || {
-            let (head, bytes) = rest.split_first_chunk::<8>()?;
-            let (path, bytes) = bytes.split_at_checked(half(head, 0))?;
-            let (node, bytes) = bytes.split_at_checked(half(head, 4))?;
+            let (header, bytes) = rest.split_first_chunk::<8>()?;
+            let (path, bytes) = bytes.split_at_checked(read_u32(header, 0))?;
+            let (node, bytes) = bytes.split_at_checked(read_u32(header, 4))?;
             rest = bytes;
             Some((path, Node::decode(node)?))
         })
@@ -251,32 +282,33 @@ impl<'a> Event<'a> {
 
     /// The index of the change.
     pub fn index(&self) -> u64 {
-        self.nodes().next().map_or(0, |(_, node)| node.modified)
+        self.nodes().next().map_or(0, |(_, node)| node.modified_index)
     }
 
     /// Whether the node did not exist before.
-    pub fn has_created(&self) -> bool {
+    pub fn is_creation(&self) -> bool {
         self.action == Action::Create || self.action == Action::Set && self.nodes().nth(1).is_none()
     }
 
     /// Whether the event matches a watch on `path`. `is_live` is true if it happened while the watcher was waiting.
-    pub fn concerns(&self, path: &[u8], recursive: bool, is_live: bool) -> bool {
+    pub fn matches_watch(&self, path: &[u8], recursive: bool, is_live: bool) -> bool {
         let mut nodes = self.nodes();
-        let Some((at, node)) = nodes.next() else { return false };
-        let is_end = matches!(self.action, Action::Delete | Action::Expire) && node.is_dir();
+        let Some((event_path, node)) = nodes.next() else { return false };
+        let is_dir_deleted = matches!(self.action, Action::Delete | Action::Expire) && node.is_dir();
         self.flags & flag::REFRESH == 0
-            && (at == path
-                || recursive && below(at, path).is_some_and(|rest| !is_live || !is_hidden(rest))
-                || is_end && below(path, at).is_some())
+            && (event_path == path
+                || recursive
+                    && strip_ancestor(event_path, path).is_some_and(|rest| !is_live || !is_hidden(rest))
+                || is_dir_deleted && strip_ancestor(path, event_path).is_some())
     }
 }
 
-/// If `path` is a descendant of `above`, returns the rest of it, with the leading slash.
-pub fn below<'a>(path: &'a [u8], above: &[u8]) -> Option<&'a [u8]> {
-    path.strip_prefix(above).filter(|rest| rest.first() == Some(&b'/'))
+/// If `path` is a descendant of `ancestor`, returns the rest of it, with the leading slash.
+pub fn strip_ancestor<'a>(path: &'a [u8], ancestor: &[u8]) -> Option<&'a [u8]> {
+    path.strip_prefix(ancestor).filter(|rest| rest.first() == Some(&b'/'))
 }
 
 /// Names that start with `_` are hidden from listings and from watchers of their ancestors.
 pub fn is_hidden(path: &[u8]) -> bool {
-    path.windows(2).any(|two| two == b"/_")
+    path.windows(2).any(|pair| pair == b"/_")
 }

@@ -1,76 +1,82 @@
 use quorate_base::Nanos;
 use quorate_state::{Command, Envelope};
 
-use super::ops::{Action, Change, Event, Query, Which, code, flag, kind, reply_flag};
+use super::ops::{Action, Change, Event, Query, QueryKind, code, flag, kind, reply_flag};
 use super::{EVENTS_MAX, V2};
 use crate::reply::Reply;
-use crate::{Effects, Flow, Mark, Realm, Stamp};
+use crate::{ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 const SECOND: u64 = 1_000_000_000;
 
 /// A decoded reply: an event's action and paths, or the reason why there is no event.
 #[derive(Debug, PartialEq)]
-enum Said {
+enum Response {
     Event(Action, Vec<String>),
-    Refused(u16, String),
-    When,
-    Nothing,
+    Error(u16, String),
+    NeedsClock,
+    Empty,
 }
 
-fn said(mut bytes: &[u8]) -> Said {
-    let reply = Reply::take(&mut bytes).unwrap();
+fn decode_response(mut bytes: &[u8]) -> Response {
+    let reply = Reply::decode(&mut bytes).unwrap();
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     match reply.flags {
-        reply_flag::WHEN => Said::When,
-        reply_flag::REFUSED => {
+        reply_flag::NEEDS_CLOCK => Response::NeedsClock,
+        reply_flag::ERROR => {
             let (number, cause) = reply.body.split_first_chunk().unwrap();
-            Said::Refused(u16::from_le_bytes(*number), text(cause))
+            Response::Error(u16::from_le_bytes(*number), text(cause))
         }
-        _ => Event::decode(reply.body).map_or(Said::Nothing, |event| {
-            Said::Event(event.action, event.nodes().map(|(path, _)| text(path)).collect())
+        _ => Event::decode(reply.body).map_or(Response::Empty, |event| {
+            Response::Event(event.action, event.nodes().map(|(path, _)| text(path)).collect())
         }),
     }
 }
 
-fn event(action: Action, paths: &[&str]) -> Said {
-    Said::Event(action, paths.iter().map(|path| (*path).into()).collect())
+fn event(action: Action, paths: &[&str]) -> Response {
+    Response::Event(action, paths.iter().map(|path| (*path).into()).collect())
 }
 
-fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Said, Vec<u8>, usize) {
+fn run(realm: &mut V2, ticks: u64, kind: u8, payload: &[u8]) -> (Response, Vec<u8>, usize) {
     let command = Command { envelope: Envelope { kind, ..Envelope::default() }, payload };
-    let (mut effects, mut turns) = (Effects::of(true), 1);
-    while realm.apply(&Stamp { ticks: Nanos(ticks), ..Stamp::default() }, &command, &mut effects)
-        == Flow::Again
+    let (mut effects, mut turns) = (Effects::new(true), 1);
+    while realm.apply(
+        &ApplyContext { ticks: Nanos(ticks), ..ApplyContext::default() },
+        &command,
+        &mut effects,
+    ) == Progress::Pending
     {
-        assert!(realm.is_torn());
+        assert!(realm.is_partially_applied());
         turns += 1;
     }
-    (said(&effects.reply), effects.changes, turns)
+    (decode_response(&effects.reply), effects.changes, turns)
 }
 
 fn change<'a>(action: Action, flags: u8, path: &'a str, value: &'a str) -> Change<'a> {
     let (path, value) = (path.as_bytes(), value.as_bytes());
-    Change { action, flags, ttl_s: None, path, value, old_index: 0, old_value: &[] }
+    Change { action, flags, ttl_s: None, path, value, prev_index: 0, prev_value: &[] }
 }
 
-fn make(realm: &mut V2, change: &Change<'_>) -> Said {
+fn apply_change(realm: &mut V2, change: &Change<'_>) -> Response {
     let mut payload = Vec::new();
     change.encode(&mut payload);
     run(realm, SECOND, kind::CHANGE, &payload).0
 }
 
 fn set(realm: &mut V2, path: &str) {
-    assert!(matches!(make(realm, &change(Action::Set, 0, path, "v")), Said::Event(Action::Set, _)));
+    assert!(matches!(
+        apply_change(realm, &change(Action::Set, 0, path, "v")),
+        Response::Event(Action::Set, _)
+    ));
 }
 
-fn ask(realm: &V2, which: Which, flags: u8, path: &str, since: u64) -> Said {
-    let (mut query, mut out, mut mark) = (Vec::new(), Vec::new(), Mark::default());
-    Query { which, flags, path: path.as_bytes(), since, live: 0 }.encode(&mut query);
+fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64) -> Response {
+    let (mut query, mut out, mut budget) = (Vec::new(), Vec::new(), QueryBudget::default());
+    Query { kind, flags, path: path.as_bytes(), wait_index, live_index: 0 }.encode(&mut query);
     // Visit one node per turn, to test resuming at every position.
-    while realm.read_on(&query, &mut mark, &mut out) == Flow::Again {
-        mark.visits = 1;
+    while realm.read_step(&query, &mut budget, &mut out) == Progress::Pending {
+        budget.visits = 1;
     }
-    said(&out)
+    decode_response(&out)
 }
 
 #[test]
@@ -79,42 +85,49 @@ fn lists_omit_hidden_nodes_and_recurse_on_request() {
     for path in ["/a/b/c", "/a/b/_x", "/a-b", "/a/_y/z", "/ab"] {
         set(&mut realm, path);
     }
-    assert_eq!(ask(&realm, Which::Node, 0, "", 0), event(Action::Get, &["", "/a", "/a-b", "/ab"]));
-    let all = event(Action::Get, &["", "/a", "/a/b", "/a/b/c", "/a-b", "/ab"]);
-    assert_eq!(ask(&realm, Which::Node, flag::RECURSIVE, "", 0), all);
-    assert_eq!(ask(&realm, Which::Node, 0, "/a/_y", 0), event(Action::Get, &["/a/_y", "/a/_y/z"]));
-    let lost = Said::Refused(code::NOT_A_DIRECTORY, "/ab".into());
-    assert_eq!(ask(&realm, Which::Node, 0, "/ab/c/d", 0), lost);
-    assert_eq!(ask(&realm, Which::Node, 0, "/a/q/r", 0), Said::Refused(code::NOT_FOUND, "/a/q".into()));
+    assert_eq!(run_query(&realm, QueryKind::Node, 0, "", 0), event(Action::Get, &["", "/a", "/a-b", "/ab"]));
+    let expected = event(Action::Get, &["", "/a", "/a/b", "/a/b/c", "/a-b", "/ab"]);
+    assert_eq!(run_query(&realm, QueryKind::Node, flag::RECURSIVE, "", 0), expected);
+    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/_y", 0), event(Action::Get, &["/a/_y", "/a/_y/z"]));
+    let not_a_directory = Response::Error(code::NOT_A_DIRECTORY, "/ab".into());
+    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/ab/c/d", 0), not_a_directory);
+    assert_eq!(
+        run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0),
+        Response::Error(code::NOT_FOUND, "/a/q".into())
+    );
 }
 
 /// Expiries are proposed in order, even if a new one precedes one that was already proposed.
 #[test]
 fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
-    realm.lead(Nanos(0));
+    realm.on_become_leader(Nanos(0));
     for (path, ttl_s) in [("/late", 9), ("/soon", 2), ("/kept", 2)] {
-        make(&mut realm, &Change { ttl_s: Some(ttl_s), ..change(Action::Set, 0, path, "v") });
+        apply_change(&mut realm, &Change { ttl_s: Some(ttl_s), ..change(Action::Set, 0, path, "v") });
     }
-    assert_eq!(realm.next_due(), Nanos(3 * SECOND));
-    let due = |realm: &mut V2, now: u64| {
+    assert_eq!(realm.next_deadline(), Nanos(3 * SECOND));
+    let due_commands = |realm: &mut V2, now: u64| {
         let mut out = Vec::new();
-        realm.due(Nanos(now * SECOND), 10, &mut out);
+        realm.poll_due_commands(Nanos(now * SECOND), 10, &mut out);
         out
     };
-    assert!(due(&mut realm, 2).is_empty());
-    let ends = due(&mut realm, 3);
-    assert_eq!(ends.len(), 2);
-    assert!(due(&mut realm, 3).is_empty(), "proposed once");
-    make(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
-    assert_eq!(due(&mut realm, 3).len(), 3, "earlier deadlines are checked again");
+    assert!(due_commands(&mut realm, 2).is_empty());
+    let expiries = due_commands(&mut realm, 3);
+    assert_eq!(expiries.len(), 2);
+    assert!(due_commands(&mut realm, 3).is_empty(), "proposed once");
+    apply_change(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
+    assert_eq!(due_commands(&mut realm, 3).len(), 3, "earlier deadlines are checked again");
     set(&mut realm, "/kept");
-    let said: Vec<_> = ends.iter().map(|(kind, end)| run(&mut realm, 3 * SECOND, *kind, end).1).collect();
-    assert_eq!(said, [b"".to_vec(), b"\0/soon".to_vec()], "one was given another life");
-    assert_eq!(ask(&realm, Which::Node, 0, "/late", 0), Said::When);
-    assert_eq!(ask(&realm, Which::Node, flag::TIMED, "/late", 0), event(Action::Get, &["/late"]));
-    realm.lead(Nanos(0));
-    assert_eq!(realm.next_due(), Nanos(2 * SECOND), "a new leader proposes all");
+    let changes: Vec<_> =
+        expiries.iter().map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1).collect();
+    assert_eq!(changes, [b"".to_vec(), b"\0/soon".to_vec()], "one was given another life");
+    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/late", 0), Response::NeedsClock);
+    assert_eq!(
+        run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0),
+        event(Action::Get, &["/late"])
+    );
+    realm.on_become_leader(Nanos(0));
+    assert_eq!(realm.next_deadline(), Nanos(2 * SECOND), "a new leader proposes all");
 }
 
 #[test]
@@ -124,11 +137,11 @@ fn a_large_directory_is_deleted_in_slices_as_one_change() {
     set(&mut realm, "/d-");
     let mut payload = Vec::new();
     change(Action::Delete, flag::DIR, "/d", "").encode(&mut payload);
-    assert_eq!(run(&mut realm, 0, kind::CHANGE, &payload).0, Said::Refused(code::NOT_EMPTY, "/d".into()));
+    assert_eq!(run(&mut realm, 0, kind::CHANGE, &payload).0, Response::Error(code::NOT_EMPTY, "/d".into()));
     payload.clear();
     change(Action::Delete, flag::RECURSIVE, "/d", "").encode(&mut payload);
-    let (told, changes, turns) = run(&mut realm, 0, kind::CHANGE, &payload);
-    assert_eq!((told, &changes[..]), (event(Action::Delete, &["/d", "/d"]), &b"\x01/d"[..]));
+    let (response, changes, turns) = run(&mut realm, 0, kind::CHANGE, &payload);
+    assert_eq!((response, &changes[..]), (event(Action::Delete, &["/d", "/d"]), &b"\x01/d"[..]));
     assert_eq!((turns, realm.index(), realm.tables()[super::NODES].len()), (3, 1002, 1));
 }
 
@@ -138,14 +151,15 @@ fn a_thousand_events_are_kept() {
     for n in 0..EVENTS_MAX + 5 {
         set(&mut realm, if n % 2 == 0 { "/even/a" } else { "/odd/_h/b" });
     }
-    let cleared = Said::Refused(code::CLEARED, "the requested history has been cleared [6/5]".into());
-    assert_eq!(ask(&realm, Which::Event, 0, "/even/a", 5), cleared);
+    let cleared =
+        Response::Error(code::EVENT_INDEX_CLEARED, "the requested history has been cleared [6/5]".into());
+    assert_eq!(run_query(&realm, QueryKind::Event, 0, "/even/a", 5), cleared);
     let odd = event(Action::Set, &["/odd/_h/b", "/odd/_h/b"]);
-    assert_eq!(ask(&realm, Which::Event, flag::RECURSIVE, "", 6), odd);
-    assert_eq!(ask(&realm, Which::Event, 0, "/odd", 6), Said::Nothing);
+    assert_eq!(run_query(&realm, QueryKind::Event, flag::RECURSIVE, "", 6), odd);
+    assert_eq!(run_query(&realm, QueryKind::Event, 0, "/odd", 6), Response::Empty);
     assert_eq!(
-        ask(&realm, Which::Event, 0, "/even/a", 0),
-        Said::Nothing,
+        run_query(&realm, QueryKind::Event, 0, "/even/a", 0),
+        Response::Empty,
         "the request waits for the next event"
     );
     // A loaded state continues at the same index.

@@ -4,22 +4,22 @@ use quorate_base::{BootCount, Incarnation, Index, Nanos};
 
 /// How much of the log is on this disk.
 ///
-/// The durable index is never below the base in the superblock. Above the base, it passes neither the end of the completed
-/// writes nor a damaged slot. At most one cut is in progress.
+/// The durable index is never below the base in the superblock. Above the base, it stops at the end of the completed writes or
+/// before the first damaged slot. At most one truncation is in progress.
 #[derive(Clone, Debug)]
-pub struct Disk {
+pub struct DiskState {
     durable: Index,
     /// The end of the completed writes, regardless of damaged slots.
     written: Index,
-    /// The base in the superblock. A newer base makes up for missing batches only once the superblock names it.
+    /// The base in the superblock. A newer base covers missing batches only once the superblock records it.
     base: Index,
-    cutting: Option<Index>,
+    truncating: Option<Index>,
 }
 
-impl Disk {
+impl DiskState {
     /// A disk whose log runs from `base` to `last`, and is intact below `first_missing`.
-    pub fn recover(base: Index, last: Index, first_missing: Option<Index>) -> Disk {
-        Disk { durable: first_missing.map_or(last, Index::prev), written: last, base, cutting: None }
+    pub fn recover(base: Index, last: Index, first_missing: Option<Index>) -> DiskState {
+        DiskState { durable: first_missing.map_or(last, Index::prev), written: last, base, truncating: None }
     }
 
     /// Every batch up to this index is durable.
@@ -35,26 +35,27 @@ impl Disk {
         self.base
     }
 
-    /// Whether the store is cutting the log. No batch may be appended meanwhile.
-    pub fn is_cutting(&self) -> bool {
-        self.cutting.is_some()
+    /// Whether the store is truncating the log. No batch may be appended meanwhile.
+    pub fn is_truncating(&self) -> bool {
+        self.truncating.is_some()
     }
 
     /// Recomputes the durable index. `first_missing` is the first slot that is damaged or still being repaired. Returns true
     /// if the index has advanced.
     pub fn update(&mut self, first_missing: Option<Index>) -> bool {
-        let before = self.durable;
-        self.durable = first_missing.map_or(self.written, |bad| bad.prev().min(self.written)).max(self.base);
-        self.durable > before
+        let previous = self.durable;
+        self.durable =
+            first_missing.map_or(self.written, |missing| missing.prev().min(self.written)).max(self.base);
+        self.durable > previous
     }
 
-    pub fn on_written(&mut self, upto: Index) {
-        // A report from before a cut may include batches that the cut removes.
-        self.written = self.written.max(self.cutting.map_or(upto, |after| upto.min(after)));
+    pub fn on_written(&mut self, up_to: Index) {
+        // A completion from before a truncation may include batches that are being removed.
+        self.written = self.written.max(self.truncating.map_or(up_to, |after| up_to.min(after)));
     }
 
-    /// The superblock now names `base`. Returns true if that base is new.
-    pub fn on_base_marked(&mut self, base: Index) -> bool {
+    /// Records that the superblock contains `base`. Returns true if the base has advanced.
+    pub fn on_base_saved(&mut self, base: Index) -> bool {
         let is_new = base > self.base;
         if is_new {
             (self.base, self.written) = (base, self.written.max(base));
@@ -62,35 +63,35 @@ impl Disk {
         is_new
     }
 
-    pub fn begin_cut(&mut self, after: Index) {
+    pub fn begin_truncate(&mut self, after: Index) {
         self.written = self.written.min(after);
-        self.cutting = Some(after);
+        self.truncating = Some(after);
     }
 
-    pub fn end_cut(&mut self, after: Index) {
-        assert_eq!(self.cutting, Some(after), "the store completed a cut that is not in progress");
-        self.cutting = None;
+    pub fn end_truncate(&mut self, after: Index) {
+        assert_eq!(self.truncating, Some(after), "the store completed a cut that is not in progress");
+        self.truncating = None;
     }
 
-    /// The journal has started an empty log above the snapshot at `base`.
-    pub fn on_restarted(&mut self, base: Index) {
+    /// Records that the store has started an empty log after the snapshot at `base`.
+    pub fn on_log_reset(&mut self, base: Index) {
         (self.durable, self.written, self.base) = (base, base, base);
     }
 }
 
 /// Tracks whether the superblock needs a write, and holds those of its values that are constant during a boot.
 #[derive(Clone, Debug)]
-pub struct Superblock {
+pub struct SuperblockState {
     incarnation: Incarnation,
     boot: BootCount,
     /// The index of the configuration in the last write.
-    config_at: Index,
+    config_index: Index,
     dirty: bool,
 }
 
-impl Superblock {
-    pub fn new(incarnation: Incarnation, boot: BootCount, config_at: Index) -> Superblock {
-        Superblock { incarnation, boot, config_at, dirty: false }
+impl SuperblockState {
+    pub fn new(incarnation: Incarnation, boot: BootCount, config_index: Index) -> SuperblockState {
+        SuperblockState { incarnation, boot, config_index, dirty: false }
     }
 
     pub fn incarnation(&self) -> Incarnation {
@@ -110,30 +111,30 @@ impl Superblock {
     }
 
     /// Requests a write unless an earlier one already included the configuration at this index.
-    pub fn require_config(&mut self, at: Index) {
-        self.dirty |= at > self.config_at;
+    pub fn require_config(&mut self, index: Index) {
+        self.dirty |= index > self.config_index;
     }
 
-    pub fn begin_write(&mut self, config_at: Index) {
-        (self.dirty, self.config_at) = (false, config_at);
+    pub fn begin_write(&mut self, config_index: Index) {
+        (self.dirty, self.config_index) = (false, config_index);
     }
 }
 
-/// Free space on this disk. The timers for refused batches run only while the log is full.
+/// The free space on this disk, and how long a full log has been rejecting batches.
 #[derive(Clone, Debug)]
-pub struct Space {
+pub struct SpaceState {
     capacity: u64,
     full: bool,
-    /// When the first batch was refused, and when a snapshot was last requested instead.
-    refusing: Option<(Nanos, Nanos)>,
+    /// When the first batch was rejected, and when a snapshot was last requested instead.
+    rejecting_since: Option<(Nanos, Nanos)>,
 }
 
-impl Space {
-    pub fn unlimited() -> Space {
-        Space { capacity: u64::MAX, full: false, refusing: None }
+impl SpaceState {
+    pub fn unlimited() -> SpaceState {
+        SpaceState { capacity: u64::MAX, full: false, rejecting_since: None }
     }
 
-    /// How many bytes of state this disk has room for.
+    /// The largest state that fits on this disk, in bytes.
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
@@ -149,19 +150,19 @@ impl Space {
 
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
-        self.refusing = self.refusing.filter(|_| full);
+        self.rejecting_since = self.rejecting_since.filter(|_| full);
     }
 
-    /// Records that a batch does not fit. Returns for how long batches have been refused.
-    pub fn refuse_batch(&mut self, now: Nanos) -> Nanos {
-        now.since(self.refusing.get_or_insert((now, now)).0)
+    /// Records that a batch does not fit. Returns how long batches have been rejected.
+    pub fn reject_batch(&mut self, now: Nanos) -> Nanos {
+        now.since(self.rejecting_since.get_or_insert((now, now)).0)
     }
 
-    /// Returns true once per `interval` while batches are refused.
+    /// Returns true once per `interval` while batches are being rejected.
     pub fn should_request_snapshot(&mut self, now: Nanos, interval: Nanos) -> bool {
-        match &mut self.refusing {
-            Some((_, requested)) if now.since(*requested) > interval => {
-                *requested = now;
+        match &mut self.rejecting_since {
+            Some((_, requested_at)) if now.since(*requested_at) > interval => {
+                *requested_at = now;
                 true
             }
             _ => false,

@@ -2,13 +2,13 @@
 //! each other nor produce effects: the handlers of `Replica` combine them.
 
 mod disk;
-mod following;
+mod follower;
 mod promise;
 mod requests;
 mod snapshots;
 
-pub use disk::{Disk, Space, Superblock};
-pub use following::{ElectionTimer, Following};
+pub use disk::{DiskState, SpaceState, SuperblockState};
+pub use follower::{ElectionTimer, FollowerState};
 pub use promise::Promise;
 pub use requests::{BatchRequests, ForwardedReads};
 pub use snapshots::{Retention, Snapshots};

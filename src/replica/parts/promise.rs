@@ -1,35 +1,35 @@
 //! The promised epoch and the vote, which Raft calls `currentTerm` and `votedFor`.
 
 use quorate_base::{Epoch, MemberId, Nanos, NodeId};
-use quorate_journal::parcel::Marks;
+use quorate_journal::message::HardState;
 
 use crate::Msg;
 
 /// The highest epoch that this node has promised, and its vote in that epoch.
 ///
-/// The epoch only grows, and a vote never changes within an epoch. Both change in memory first. Messages that rely on them
-/// are held until the superblock has the same values.
+/// The epoch only increases, and a vote never changes within an epoch. Both change in memory first. Messages that depend on them
+/// are deferred until the superblock has the same values.
 #[derive(Clone, Debug)]
 pub struct Promise {
     epoch: Epoch,
     vote: Option<MemberId>,
     /// The epoch and the vote in the superblock.
     on_disk: (Epoch, Option<MemberId>),
-    /// Since when a promise or vote of this boot has been waiting for the disk.
+    /// The time since which a new promise or vote has been waiting for the disk.
     pending_since: Option<Nanos>,
-    held: Vec<(NodeId, Msg)>,
+    deferred_messages: Vec<(NodeId, Msg)>,
 }
 
 impl Promise {
-    /// `history` is the epoch of the last batch in the log. A batch can reach the disk before the promise of its epoch does,
+    /// `last_epoch` is the epoch of the last batch in the log. A batch can reach the disk before the promise of its epoch does,
     /// so it counts as a promise.
-    pub fn recover(promised: Epoch, vote: Option<MemberId>, history: Epoch) -> Promise {
+    pub fn recover(promised: Epoch, vote: Option<MemberId>, last_epoch: Epoch) -> Promise {
         Promise {
-            epoch: promised.max(history),
-            vote: vote.filter(|_| history <= promised),
+            epoch: promised.max(last_epoch),
+            vote: vote.filter(|_| last_epoch <= promised),
             on_disk: (promised, vote),
             pending_since: None,
-            held: Vec::new(),
+            deferred_messages: Vec::new(),
         }
     }
 
@@ -60,11 +60,11 @@ impl Promise {
         self.pending_since.is_some()
     }
 
-    /// Promises a higher epoch. Held messages belong to the previous epoch and are dropped.
-    pub fn raise(&mut self, now: Nanos, epoch: Epoch) {
+    /// Promises a higher epoch. Deferred messages belong to the previous epoch and are dropped.
+    pub fn advance_epoch(&mut self, now: Nanos, epoch: Epoch) {
         assert!(epoch > self.epoch, "the promised epoch must increase");
         (self.epoch, self.vote, self.pending_since) = (epoch, None, Some(now));
-        self.held.clear();
+        self.deferred_messages.clear();
     }
 
     /// Votes for `candidate`. Returns false and changes nothing if this node has already voted in the epoch.
@@ -77,22 +77,22 @@ impl Promise {
         is_first
     }
 
-    pub fn hold_message(&mut self, to: NodeId, msg: Msg) {
-        self.held.push((to, msg));
+    pub fn defer_message(&mut self, to: NodeId, msg: Msg) {
+        self.deferred_messages.push((to, msg));
     }
 
-    pub fn held_count(&self) -> usize {
-        self.held.len()
+    pub fn deferred_count(&self) -> usize {
+        self.deferred_messages.len()
     }
 
-    /// The superblock now contains `marks`.
-    pub fn on_marked(&mut self, marks: &Marks) {
-        self.on_disk = (marks.promised, marks.vote);
+    /// The superblock now contains `hard_state`.
+    pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
+        self.on_disk = (hard_state.promised, hard_state.vote);
     }
 
-    /// Ends the wait for the disk. Returns the held messages, and the time at which the wait began.
-    pub fn release(&mut self) -> (Vec<(NodeId, Msg)>, Option<Nanos>) {
+    /// Returns the deferred messages and the time at which the wait began. The promise must be durable.
+    pub fn take_deferred(&mut self) -> (Vec<(NodeId, Msg)>, Option<Nanos>) {
         debug_assert!(self.is_durable());
-        (std::mem::take(&mut self.held), self.pending_since.take())
+        (std::mem::take(&mut self.deferred_messages), self.pending_since.take())
     }
 }

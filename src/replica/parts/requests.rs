@@ -7,7 +7,7 @@ use quorate_base::{Index, Nanos, NodeId};
 /// The maximum number of requests for batches that are remembered.
 const BATCH_REQUESTS_MAX: usize = 64;
 
-/// The reads that this follower has sent to its leader, oldest first. Each leaves the queue once: confirmed or failed.
+/// The reads that this follower has forwarded to its leader, oldest first. Each is confirmed or failed exactly once.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardedReads(VecDeque<(u64, Nanos)>);
 
@@ -17,14 +17,14 @@ impl ForwardedReads {
     }
 
     pub fn has_timed_out(&self, now: Nanos, timeout: Nanos) -> bool {
-        self.0.front().is_some_and(|(_, since)| now.since(*since) > timeout)
+        self.0.front().is_some_and(|(_, sent_at)| now.since(*sent_at) > timeout)
     }
 
     /// Removes the read `id`, or returns `None` if it is not pending. Responses arrive in order, so those for earlier reads
     /// were lost with a connection. These reads are removed as well, and returned.
     pub fn confirm(&mut self, id: u64) -> Option<impl Iterator<Item = u64>> {
-        let earlier = self.0.iter().position(|(pending, _)| *pending == id)?;
-        Some(self.0.drain(..=earlier).take(earlier).map(|(id, _)| id))
+        let position = self.0.iter().position(|(pending, _)| *pending == id)?;
+        Some(self.0.drain(..=position).take(position).map(|(id, _)| id))
     }
 
     pub fn take_all(&mut self) -> impl Iterator<Item = u64> {
@@ -47,6 +47,6 @@ impl BatchRequests {
 
     /// Removes the requests for this batch, and returns their senders.
     pub fn take(&mut self, index: Index) -> Vec<NodeId> {
-        self.0.extract_if(.., |(_, wanted)| *wanted == index).map(|(from, _)| from).collect()
+        self.0.extract_if(.., |(_, requested)| *requested == index).map(|(from, _)| from).collect()
     }
 }

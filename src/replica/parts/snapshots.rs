@@ -1,7 +1,7 @@
 //! The snapshots on this disk, and the limits on recycling the log below them.
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::parcel::Base;
+use quorate_journal::message::Base;
 
 /// The snapshots on this disk, and whether a state has been loaded from one.
 ///
@@ -14,13 +14,13 @@ pub struct Snapshots {
     /// The snapshot that this node is writing.
     saving: Option<Index>,
     no_fetch_before: Nanos,
-    starting: bool,
+    loading: bool,
     stateless: bool,
-    wanted: bool,
+    requested: bool,
 }
 
 impl Snapshots {
-    /// `stateless`: the snapshot at `base` is damaged.
+    /// `stateless` is true if the snapshot at `base` is damaged.
     pub fn recover(base: Base, stateless: bool, leftovers: Vec<Index>) -> Snapshots {
         let verified = if base.index.0 > 0 && !stateless { vec![base] } else { Vec::new() };
         Snapshots { verified, leftovers, stateless, ..Snapshots::default() }
@@ -38,32 +38,35 @@ impl Snapshots {
 
     pub fn insert(&mut self, base: Base) {
         self.remove(base.index);
-        let at = self.verified.partition_point(|own| own.index < base.index);
-        self.verified.insert(at, base);
+        let position = self.verified.partition_point(|snapshot| snapshot.index < base.index);
+        self.verified.insert(position, base);
     }
 
     pub fn remove(&mut self, index: Index) {
-        self.verified.retain(|own| own.index != index);
+        self.verified.retain(|snapshot| snapshot.index != index);
     }
 
     pub fn remove_below(&mut self, index: Index) {
-        self.verified.retain(|own| own.index >= index);
+        self.verified.retain(|snapshot| snapshot.index >= index);
     }
 
     pub fn replace_all(&mut self, base: Base) {
         self.verified = vec![base];
     }
 
-    /// Removes and returns the snapshots that only take space. Many are made while the log is full or cannot be recycled.
-    /// The oldest one above `base` stays as the next base, and the newest stays for lagging followers.
+    /// Removes and returns redundant snapshots, which accumulate while the log is full or cannot be recycled. Keeps the oldest
+    /// snapshot above `base` as the next base, and the newest for lagging followers.
     pub fn prune(&mut self, base: Index, in_use: impl Fn(Index) -> bool) -> Vec<Index> {
-        if self.starting || self.stateless {
+        if self.loading || self.stateless {
             return Vec::new(); // The state may still have to be loaded from any of them.
         }
-        let newest = self.verified.last().map(|own| own.index);
-        let next = self.verified.iter().map(|own| own.index).find(|&index| index > base);
-        let stays = |index| index <= base || [next, newest].contains(&Some(index)) || in_use(index);
-        self.verified.extract_if(.., |own| !stays(own.index)).map(|own| own.index).collect()
+        let newest = self.verified.last().map(|snapshot| snapshot.index);
+        let next = self.verified.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
+        let should_keep = |index| index <= base || [next, newest].contains(&Some(index)) || in_use(index);
+        self.verified
+            .extract_if(.., |snapshot| !should_keep(snapshot.index))
+            .map(|snapshot| snapshot.index)
+            .collect()
     }
 
     pub fn take_leftovers(&mut self) -> Vec<Index> {
@@ -73,16 +76,16 @@ impl Snapshots {
     // Writing and fetching.
 
     /// On the leader: whether a follower needs a snapshot that does not exist yet.
-    pub fn is_wanted(&self) -> bool {
-        self.wanted
+    pub fn is_requested(&self) -> bool {
+        self.requested
     }
 
     pub fn request(&mut self) {
-        self.wanted = true;
+        self.requested = true;
     }
 
     pub fn on_proposed(&mut self) {
-        self.wanted = false;
+        self.requested = false;
     }
 
     pub fn on_saving(&mut self, index: Index) {
@@ -108,16 +111,16 @@ impl Snapshots {
         self.no_fetch_before = until;
     }
 
-    /// False during a pause, and while this node writes the same snapshot itself.
-    pub fn may_fetch(&self, now: Nanos, index: Index) -> bool {
+    /// Whether the snapshot at `index` may be fetched. It may not during a back-off, or while this node is writing it.
+    pub fn can_fetch(&self, now: Nanos, index: Index) -> bool {
         self.saving != Some(index) && now >= self.no_fetch_before
     }
 
     // Loading the state.
 
     /// Whether the state is being loaded from this disk.
-    pub fn is_starting(&self) -> bool {
-        self.starting
+    pub fn is_loading(&self) -> bool {
+        self.loading
     }
 
     /// Whether the state must come from a peer. Meanwhile the node votes and acknowledges, but proposes no commands.
@@ -125,35 +128,36 @@ impl Snapshots {
         self.stateless
     }
 
-    /// No snapshot is known to be intact until it has been loaded.
+    /// Starts loading the state. No snapshot counts as verified until it has loaded.
     pub fn begin_loading(&mut self) {
-        self.starting = true;
+        self.loading = true;
         self.verified.clear();
     }
 
     pub fn end_loading(&mut self) {
-        self.starting = false;
+        self.loading = false;
     }
 
-    /// No snapshot on this disk could be loaded.
+    /// Records that no local snapshot could be loaded.
     pub fn on_state_lost(&mut self) {
-        (self.starting, self.stateless) = (false, true);
+        (self.loading, self.stateless) = (false, true);
     }
 
-    /// A peer's snapshot was installed. Returns true if this node had no state before.
+    /// Records that a peer's snapshot was installed. Returns true if this node was stateless.
     pub fn on_state_installed(&mut self) -> bool {
         std::mem::take(&mut self.stateless)
     }
 }
 
-/// Decides how much log to keep for other members. Their needs count only as far as this disk has room.
+/// Decides how much log to retain for other members, within the limits of the local disk.
 #[derive(Clone, Debug, Default)]
 pub struct Retention {
     recyclable: Index,
-    slowest: Index,
+    min_match: Index,
     /// On the leader: the oldest snapshot that a follower is fetching.
-    being_fetched: Option<Index>,
-    /// There is room to keep the log above these indexes: for a lagging member, and for one that fetches a snapshot.
+    snapshot_in_transfer: Option<Index>,
+    /// The lowest indexes from which disk space allows retaining the log, for a lagging member and for a member that fetches a
+    /// snapshot.
     lag_floor: Index,
     fetch_floor: Index,
 }
@@ -164,27 +168,28 @@ impl Retention {
         self.recyclable
     }
 
-    /// Some member lacks the log above this index, according to the leader.
-    pub fn slowest(&self) -> Index {
-        self.slowest
+    /// The match index of the slowest member, as reported by the leader.
+    pub fn min_match(&self) -> Index {
+        self.min_match
     }
 
-    pub fn on_leader_report(&mut self, recyclable: Index, slowest: Index) {
-        (self.recyclable, self.slowest) = (self.recyclable.max(recyclable), slowest);
+    pub fn on_leader_report(&mut self, recyclable: Index, min_match: Index) {
+        (self.recyclable, self.min_match) = (self.recyclable.max(recyclable), min_match);
     }
 
-    pub fn set_floors(&mut self, lag: Index, fetch: Index) {
-        (self.lag_floor, self.fetch_floor) = (lag, fetch);
+    pub fn set_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
+        (self.lag_floor, self.fetch_floor) = (lag_floor, fetch_floor);
     }
 
-    pub fn set_being_fetched(&mut self, snapshot: Option<Index>) {
-        self.being_fetched = snapshot;
+    pub fn set_snapshot_in_transfer(&mut self, snapshot: Option<Index>) {
+        self.snapshot_in_transfer = snapshot;
     }
 
-    /// The highest base that the log may move to while the slowest member has it up to `slowest`.
-    pub fn limit(&self, slowest: Index) -> Index {
+    /// The highest allowed base of the log, given the slowest member's `min_match`.
+    pub fn max_base(&self, min_match: Index) -> Index {
         // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly forever.
-        let for_fetch = self.being_fetched.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
-        slowest.max(self.lag_floor).min(for_fetch)
+        let fetch_limit =
+            self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
+        min_match.max(self.lag_floor).min(fetch_limit)
     }
 }

@@ -4,255 +4,260 @@ use super::*;
 
 #[test]
 fn one_node_commits_alone() {
-    let mut world = Cluster::new(1);
-    world.run(10);
-    assert_eq!(world.leader(), NodeId(1));
-    let index = world.propose(NodeId(1));
-    world.run(10);
-    assert_eq!(world.nodes[0].commit(), index);
+    let mut cluster = Cluster::new(1);
+    cluster.run(10);
+    assert_eq!(cluster.leader(), NodeId(1));
+    let index = cluster.propose(NodeId(1));
+    cluster.run(10);
+    assert_eq!(cluster.nodes[0].commit(), index);
 }
 
 #[test]
-fn three_nodes_elect_replicate_and_outlive_their_leader() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let first = world.leader();
+fn three_nodes_elect_replicate_and_fail_over() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let first = cluster.leader();
     for _ in 0..20 {
-        world.propose(first);
+        cluster.propose(first);
     }
-    world.run(300);
-    assert!(world.nodes.iter().all(|node| node.commit() == Index(21) && node.durable() == Index(21)));
+    cluster.run(300);
+    assert!(cluster.nodes.iter().all(|node| node.commit() == Index(21) && node.durable() == Index(21)));
 
-    world.cut = vec![first];
-    world.propose(first); // Reaches no other node.
-    world.run(4_000);
-    let second = world.leader();
+    cluster.isolated = vec![first];
+    cluster.propose(first); // Reaches no other node.
+    cluster.run(4_000);
+    let second = cluster.leader();
     assert_ne!(first, second);
-    assert!(!world.node(first).is_leader(), "a leader without a quorum steps down");
-    world.propose(second);
-    world.run(300);
+    assert!(!cluster.node(first).is_leader(), "a leader without a quorum steps down");
+    cluster.propose(second);
+    cluster.run(300);
 
-    world.cut.clear();
-    world.run(3_000);
-    let ends: Vec<_> =
-        world.nodes.iter().map(|node| (node.commit(), node.log().chain(node.last()))).collect();
-    assert!(ends.iter().all(|end| *end == ends[0]), "{ends:?}");
-    assert_eq!(world.node(first).counts.cuts, 1);
+    cluster.isolated.clear();
+    cluster.run(3_000);
+    let log_ends: Vec<_> =
+        cluster.nodes.iter().map(|node| (node.commit(), node.log().chain(node.last_index()))).collect();
+    assert!(log_ends.iter().all(|end| *end == log_ends[0]), "{log_ends:?}");
+    assert_eq!(cluster.node(first).stats.truncations, 1);
 }
 
 #[test]
-fn a_refused_port_starts_an_election_at_once_and_the_higher_claim_wins() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let gone = world.leader();
-    world.cut = vec![gone];
-    let now = world.now;
-    for id in (1..=3).map(NodeId).filter(|&id| id != gone) {
-        world.node(id).on_link_down(now, gone, true);
+fn connection_refused_triggers_immediate_election() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let old_leader = cluster.leader();
+    cluster.isolated = vec![old_leader];
+    let now = cluster.now;
+    for id in (1..=3).map(NodeId).filter(|&id| id != old_leader) {
+        cluster.node(id).on_link_down(now, old_leader, true);
     }
-    world.settle();
-    assert_ne!(world.leader(), gone);
-    assert_eq!(world.now, now, "no time has passed");
+    cluster.run_until_idle();
+    assert_ne!(cluster.leader(), old_leader);
+    assert_eq!(cluster.now, now, "no time has passed");
 }
 
-/// Regression: a follower often learned of the leader's death only after it had refused the other follower's pre-vote. The other
+/// Regression: a follower often detected the leader's death only after it had rejected the other follower's pre-vote. The other
 /// follower then did not yield either, and both waited for their election timeout.
 #[test]
-fn followers_that_learn_of_the_death_one_after_the_other_elect_at_once_too() {
+fn staggered_failure_detection_elects_immediately() {
     for higher_first in [true, false] {
-        let mut world = Cluster::new(3);
-        world.run(3_000);
-        let gone = world.leader();
-        world.cut = vec![gone];
-        let now = world.now;
-        let mut ids: Vec<NodeId> = (1..=3).map(NodeId).filter(|&id| id != gone).collect();
+        let mut cluster = Cluster::new(3);
+        cluster.run(3_000);
+        let old_leader = cluster.leader();
+        cluster.isolated = vec![old_leader];
+        let now = cluster.now;
+        let mut ids: Vec<NodeId> = (1..=3).map(NodeId).filter(|&id| id != old_leader).collect();
         if higher_first {
             ids.reverse();
         }
         for id in ids {
-            world.node(id).on_link_down(now, gone, true);
-            world.settle();
+            cluster.node(id).on_link_down(now, old_leader, true);
+            cluster.run_until_idle();
         }
-        assert_ne!(world.leader(), gone);
-        assert_eq!(world.now, now, "no time has passed");
+        assert_ne!(cluster.leader(), old_leader);
+        assert_eq!(cluster.now, now, "no time has passed");
     }
 }
 
-/// Found by killing leaders: the last messages of a leader arrived after the news of its death, and it was followed
+/// Regression: a killed leader's last messages arrived after its death was detected, and the follower accepted it as leader
 /// again.
 #[test]
 fn late_messages_of_a_dead_leader_are_ignored() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let gone = world.leader();
-    let (first, second) = (NodeId(gone.0 % 3 + 1), NodeId((gone.0 + 1) % 3 + 1));
-    let now = world.now;
-    world.propose(gone);
-    world.node(gone).flush(now);
-    let sent: Vec<Effect> = world.node(gone).poll_effects().collect();
-    world.cut = vec![gone];
-    world.node(first).on_link_down(now, gone, true);
-    world.settle();
-    for effect in sent {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let old_leader = cluster.leader();
+    let (first, second) = (NodeId(old_leader.0 % 3 + 1), NodeId((old_leader.0 + 1) % 3 + 1));
+    let now = cluster.now;
+    cluster.propose(old_leader);
+    cluster.node(old_leader).flush(now);
+    let effects: Vec<Effect> = cluster.node(old_leader).poll_effects().collect();
+    cluster.isolated = vec![old_leader];
+    cluster.node(first).on_link_down(now, old_leader, true);
+    cluster.run_until_idle();
+    for effect in effects {
         if let Effect::Send { to, msg } = effect
             && to == first
         {
-            let sender = world.node(gone).member_id();
-            world.node(first).on_message(now, sender, msg);
+            let sender = cluster.node(old_leader).member_id();
+            cluster.node(first).on_message(now, sender, msg);
         }
     }
-    world.node(second).on_link_down(now, gone, true);
-    world.settle();
-    assert_ne!(world.leader(), gone);
-    assert_eq!(world.now, now, "no time has passed");
+    cluster.node(second).on_link_down(now, old_leader, true);
+    cluster.run_until_idle();
+    assert_ne!(cluster.leader(), old_leader);
+    assert_eq!(cluster.now, now, "no time has passed");
 }
 
 #[test]
 fn reads_are_confirmed_by_a_quorum_only() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let leader = world.leader();
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let leader = cluster.leader();
     let follower = (1..=3).map(NodeId).find(|&id| id != leader).unwrap();
-    let now = world.now;
-    let commit = world.node(leader).commit();
-    world.node(leader).read(now, 1);
-    world.node(follower).read(now, 2);
-    world.settle();
-    world.reads.sort();
-    let mut want = vec![(leader, 1, Some(commit)), (follower, 2, Some(commit))];
-    want.sort();
-    assert_eq!(world.reads, want);
+    let now = cluster.now;
+    let commit = cluster.node(leader).commit();
+    cluster.node(leader).read(now, 1);
+    cluster.node(follower).read(now, 2);
+    cluster.run_until_idle();
+    cluster.reads.sort();
+    let mut expected = vec![(leader, 1, Some(commit)), (follower, 2, Some(commit))];
+    expected.sort();
+    assert_eq!(cluster.reads, expected);
 
-    world.reads.clear();
-    world.cut = vec![leader];
-    world.node(leader).read(now, 3);
-    world.run(4_000);
-    assert_eq!(world.reads, [(leader, 3, None)]);
+    cluster.reads.clear();
+    cluster.isolated = vec![leader];
+    cluster.node(leader).read(now, 3);
+    cluster.run(4_000);
+    assert_eq!(cluster.reads, [(leader, 3, None)]);
 }
 
-/// Regression: a question that was lost with a connection stayed at the head of the queue, and no later answer
-/// of the same leader was accepted.
+/// Regression: a read index request that was lost with a connection stayed at the head of the queue, and blocked all later
+/// responses from the same leader.
 #[test]
-fn a_lost_read_does_not_hold_up_the_next_ones() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let leader = world.leader();
+fn lost_read_does_not_block_later_reads() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let leader = cluster.leader();
     let follower = (1..=3).map(NodeId).find(|&id| id != leader).unwrap();
-    let now = world.now;
-    world.node(follower).read(now, 1);
-    world.node(follower).poll_effects().for_each(drop); // The connection breaks.
-    world.node(follower).read(now, 2);
-    world.settle();
-    let commit = world.node(leader).commit();
-    assert_eq!(world.reads, [(follower, 1, None), (follower, 2, Some(commit))]);
-    // The last read must not wait forever either.
-    world.reads.clear();
-    world.node(follower).read(now, 3);
-    world.node(follower).poll_effects().for_each(drop);
-    world.run(3_000);
-    assert_eq!(world.reads, [(follower, 3, None)]);
+    let now = cluster.now;
+    cluster.node(follower).read(now, 1);
+    cluster.node(follower).poll_effects().for_each(drop); // The connection breaks.
+    cluster.node(follower).read(now, 2);
+    cluster.run_until_idle();
+    let commit = cluster.node(leader).commit();
+    assert_eq!(cluster.reads, [(follower, 1, None), (follower, 2, Some(commit))]);
+    // A lost read must time out even if no later read follows.
+    cluster.reads.clear();
+    cluster.node(follower).read(now, 3);
+    cluster.node(follower).poll_effects().for_each(drop);
+    cluster.run(3_000);
+    assert_eq!(cluster.reads, [(follower, 3, None)]);
 }
 
 /// Regression: a read that arrived before a new leader had committed was forgotten when that leader was
 /// deposed.
 #[test]
-fn a_read_that_came_too_early_fails_with_its_leader() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let gone = world.leader();
-    world.cut = vec![gone];
-    let (now, other) = (world.now, NodeId(gone.0 % 3 + 1));
+fn deferred_read_fails_when_leader_steps_down() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let old_leader = cluster.leader();
+    cluster.isolated = vec![old_leader];
+    let (now, other) = (cluster.now, NodeId(old_leader.0 % 3 + 1));
     let third = NodeId(other.0 % 3 + 1);
-    world.node(other).on_link_down(now, gone, true);
-    world.node(third).on_link_down(now, gone, true);
-    // The new leader is cut off before any node has its first batch.
+    cluster.node(other).on_link_down(now, old_leader, true);
+    cluster.node(third).on_link_down(now, old_leader, true);
+    // Isolate the new leader before any other node has its first batch.
     for _ in 0..8 {
-        if world.nodes.iter().any(|node| node.is_leader() && node.me() != gone) {
+        if cluster.nodes.iter().any(|node| node.is_leader() && node.node_id() != old_leader) {
             break;
         }
-        world.step();
+        cluster.step();
     }
-    let new = world.nodes.iter().find(|node| node.is_leader() && node.me() != gone).expect("elected").me();
-    assert!(world.node(new).leads().is_none());
-    world.node(new).read(now, 7);
-    world.cut = vec![gone, new];
-    world.run(3_000);
-    assert_eq!(world.reads, [(new, 7, None)]);
+    let new_leader = cluster
+        .nodes
+        .iter()
+        .find(|node| node.is_leader() && node.node_id() != old_leader)
+        .expect("elected")
+        .node_id();
+    assert!(cluster.node(new_leader).leader_epoch().is_none());
+    cluster.node(new_leader).read(now, 7);
+    cluster.isolated = vec![old_leader, new_leader];
+    cluster.run(3_000);
+    assert_eq!(cluster.reads, [(new_leader, 7, None)]);
 }
 
 /// Regression: the replica ignored a batch that was damaged on the disk but still in memory. The store waited
 /// for its repair, and acknowledged nothing more.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let leader = world.leader();
-    let index = world.propose(leader);
-    world.run(300);
-    let now = world.now;
-    world.node(leader).on_damage(now, index);
-    assert_eq!(world.node(leader).durable(), index.prev());
-    assert!(world.node(leader).is_leader());
-    world.settle();
-    assert_eq!((world.node(leader).durable(), world.node(leader).counts.repairs), (index, 1));
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let leader = cluster.leader();
+    let index = cluster.propose(leader);
+    cluster.run(300);
+    let now = cluster.now;
+    cluster.node(leader).on_damage(now, index);
+    assert_eq!(cluster.node(leader).durable(), index.prev());
+    assert!(cluster.node(leader).is_leader());
+    cluster.run_until_idle();
+    assert_eq!((cluster.node(leader).durable(), cluster.node(leader).stats.repairs), (index, 1));
 }
 
 #[test]
-fn leadership_is_handed_over_without_a_gap() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let first = world.leader();
-    let heir = world.node(first).best_heir().unwrap();
-    let now = world.now;
-    world.propose(first);
-    world.node(first).transfer(now, heir).unwrap();
-    world.settle();
-    assert_eq!(world.leader(), heir);
-    assert!(world.node(heir).promised() > Epoch(1));
+fn leadership_transfer_is_immediate() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let first = cluster.leader();
+    let transferee = cluster.node(first).best_transferee().unwrap();
+    let now = cluster.now;
+    cluster.propose(first);
+    cluster.node(first).transfer_leadership(now, transferee).unwrap();
+    cluster.run_until_idle();
+    assert_eq!(cluster.leader(), transferee);
+    assert!(cluster.node(transferee).promised() > Epoch(1));
 }
 
-/// The followers commit without the leader's disk. The leader soon transfers leadership nevertheless, and says why.
+/// The followers can commit without the leader's disk, but the leader still transfers leadership and logs the reason.
 #[test]
-fn a_leader_with_a_stalled_disk_hands_over() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let slow = world.leader();
-    world.stuck = Some(slow);
-    let index = world.propose(slow);
-    world.run(300);
-    let (commit, durable) = (world.node(slow).commit(), world.node(slow).durable());
+fn leader_with_stalled_disk_transfers_leadership() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let slow_leader = cluster.leader();
+    cluster.stalled_disk = Some(slow_leader);
+    let index = cluster.propose(slow_leader);
+    cluster.run(300);
+    let (commit, durable) = (cluster.node(slow_leader).commit(), cluster.node(slow_leader).durable());
     assert!(commit >= index && durable < index, "batch {index}, committed {commit}, durable {durable}");
-    assert_eq!(world.leader(), slow, "a short stall must not cause a transfer");
-    world.run(1_500);
-    assert_ne!(world.leader(), slow);
-    assert!(world.logged[0].contains(&format!("batch {index} has waited")), "{:?}", world.logged);
+    assert_eq!(cluster.leader(), slow_leader, "a short stall must not cause a transfer");
+    cluster.run(1_500);
+    assert_ne!(cluster.leader(), slow_leader);
+    assert!(cluster.log_lines[0].contains(&format!("batch {index} has waited")), "{:?}", cluster.log_lines);
 }
 
 #[test]
 fn a_learner_joins_and_becomes_a_voter() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let leader = world.leader();
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let leader = cluster.leader();
     let follower = (1..=3).map(NodeId).find(|&id| id != leader).unwrap();
-    let now = world.now;
-    let member = world.node(leader).config().member(follower).unwrap().clone();
-    let sender = world.node(follower).member_id();
-    let less = world.node(leader).config().with(Member { role: Role::Learner, ..member.clone() });
-    world.node(leader).propose_config(now, 0, &less).unwrap();
-    assert_eq!(world.node(leader).propose_config(now, 0, &less), Err(Refusal::Pending));
-    world.settle();
-    assert_eq!(world.node(follower).config().majority(), 2);
-    assert!(!world.node(follower).config().is_voter(sender));
-    let again = less.with(member);
-    world.node(leader).propose_config(now, 0, &again).unwrap();
-    world.run(300);
-    assert!(world.node(follower).config().is_voter(sender));
+    let now = cluster.now;
+    let member = cluster.node(leader).config().member(follower).unwrap().clone();
+    let sender = cluster.node(follower).member_id();
+    let demoted = cluster.node(leader).config().with_member(Member { role: Role::Learner, ..member.clone() });
+    cluster.node(leader).propose_config(now, 0, &demoted).unwrap();
+    assert_eq!(cluster.node(leader).propose_config(now, 0, &demoted), Err(ProposeError::ChangePending));
+    cluster.run_until_idle();
+    assert_eq!(cluster.node(follower).config().majority(), 2);
+    assert!(!cluster.node(follower).config().is_voter(sender));
+    let promoted = demoted.with_member(member);
+    cluster.node(leader).propose_config(now, 0, &promoted).unwrap();
+    cluster.run(300);
+    assert!(cluster.node(follower).config().is_voter(sender));
 }
 
 /// Regression: the later of two repairs finished first, and everything up to it was acknowledged.
 #[test]
 fn an_acknowledgement_waits_for_every_repair_before_it() {
-    let (mut node, batches) = damaged(&[], &[5, 7]);
+    let (mut node, batches) = damaged_replica(&[], &[5, 7]);
     assert_eq!(node.durable(), Index(4));
     let effects = append_from_leader(&mut node, &batches[4..]);
     let repairs = effects.iter().filter(|e| matches!(e, Effect::Store(StoreIn::Repair { .. }))).count();
@@ -269,7 +274,7 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
 /// acknowledging all later batches as received.
 #[test]
 fn a_batch_lost_after_verification_is_requested_again() {
-    let (mut node, batches) = damaged(&[], &[5]);
+    let (mut node, batches) = damaged_replica(&[], &[5]);
     append_from_leader(&mut node, &batches[4..]);
     node.on_damage(Nanos(2), Index(5));
     assert_eq!(node.log().first_unknown(), None, "that was before the repair");
@@ -280,93 +285,101 @@ fn a_batch_lost_after_verification_is_requested_again() {
     assert_eq!(node.log().first_unknown(), Some(Index(5)));
     let effects = append_from_leader(&mut node, &batches[3..4]);
     let mut received = effects.iter().filter_map(|effect| match effect {
-        Effect::Send { msg: Msg::Appended { received, .. }, .. } => Some(*received),
+        Effect::Send { msg: Msg::AppendResponse { received, .. }, .. } => Some(*received),
         _ => None,
     });
     assert_eq!(received.next_back(), Some(Index(4)));
 }
 
-/// Regression: a slot of which nothing was left was cut and appended again. In between, this node denied a
-/// batch that it may have acknowledged.
+/// Regression: a completely unreadable slot was truncated and appended again. In between, the node reported a possibly
+/// acknowledged batch as absent.
 #[test]
-fn an_unreadable_end_is_replaced_by_the_leaders_and_never_cut() {
-    let (mut node, batches) = damaged(&[7, 8], &[]);
+fn unreadable_log_tail_is_repaired_not_truncated() {
+    let (mut node, batches) = damaged_replica(&[7, 8], &[]);
     let effects = append_from_leader(&mut node, &batches[6..]);
-    assert!(!effects.iter().any(|e| matches!(e, Effect::Store(StoreIn::Cut { .. }))), "{effects:?}");
+    assert!(!effects.iter().any(|e| matches!(e, Effect::Store(StoreIn::Truncate { .. }))), "{effects:?}");
     let repairs = effects.iter().filter(|e| matches!(e, Effect::Store(StoreIn::Repair { .. }))).count();
-    assert_eq!((repairs, node.counts.cuts), (2, 0));
+    assert_eq!((repairs, node.stats.truncations), (2, 0));
 }
 
 /// Found by seeds 14, 26 and 166: a node that had joined became leader after all nodes had lost power. It knew no
 /// configuration for its first batches, and never committed again.
 #[test]
-fn a_joiner_that_leads_commits() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let leader = world.leader();
-    let joiner = world.nodes.iter().map(Replica::me).find(|&id| id != leader).unwrap();
-    let node = world.node(leader);
-    let four = node.config().with(Member::new(NodeId(4), Incarnation(4), Role::Learner, ""));
-    let five = four.with(Member::new(NodeId(4), Incarnation(4), Role::Voter, ""));
-    let now = world.now;
-    world.node(leader).propose_config(now, 0, &four).unwrap();
-    world.run(300);
-    let now = world.now;
-    world.node(leader).propose_config(now, 0, &five).unwrap();
-    world.run(300);
-    // A second node with the same log from its first batch on, and without the founding configuration.
+fn leader_without_bootstrap_config_commits() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let leader = cluster.leader();
+    let joiner = cluster.nodes.iter().map(Replica::node_id).find(|&id| id != leader).unwrap();
+    let node = cluster.node(leader);
+    let with_learner = node.config().with_member(Member::new(NodeId(4), Incarnation(4), Role::Learner, ""));
+    let with_voter = with_learner.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, ""));
+    let now = cluster.now;
+    cluster.node(leader).propose_config(now, 0, &with_learner).unwrap();
+    cluster.run(300);
+    let now = cluster.now;
+    cluster.node(leader).propose_config(now, 0, &with_voter).unwrap();
+    cluster.run(300);
+    // Build a replica that has the whole log but not the founding configuration.
     let batches: Vec<quorate_journal::Batch> = {
-        let node = world.node(leader);
-        (1..=node.last().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect()
+        let node = cluster.node(leader);
+        (1..=node.last_index().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect()
     };
-    let found = Found {
-        marks: Marks { promised: Epoch(1), incarnation: Incarnation(4), ..Marks::default() },
-        heads: batches.iter().map(|batch| (Some(*batch.head()), SlotState::Present)).collect(),
-        configs: batches.iter().filter(|batch| batch.has(quorate_journal::flag::CONFIG)).cloned().collect(),
-        debris: vec![],
+    let recovered = RecoveredState {
+        hard_state: HardState { promised: Epoch(1), incarnation: Incarnation(4), ..HardState::default() },
+        headers: batches.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect(),
+        configs: batches
+            .iter()
+            .filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG))
+            .cloned()
+            .collect(),
+        leftover_snapshots: vec![],
         stateless: false,
     };
-    let options = Options { me: NodeId(4), ..world.node(joiner).options() };
-    let mut twin = Replica::new(options, found, Nanos(0));
+    let options = Options { node_id: NodeId(4), ..cluster.node(joiner).options() };
+    let mut replica = Replica::new(options, recovered, Nanos(0));
     let member_id = |id: u8| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) };
     let others: Vec<MemberId> = (1..=3).map(member_id).collect();
-    others.iter().for_each(|other| twin.on_link_up(Nanos(0), other.id));
-    twin.on_tick(twin.deadline());
-    let (epoch, last) = (Epoch(twin.promised().0 + 1), twin.last());
+    others.iter().for_each(|other| replica.on_link_up(Nanos(0), other.id));
+    replica.on_tick(replica.deadline());
+    let (epoch, last) = (Epoch(replica.promised().0 + 1), replica.last_index());
     for &from in &others {
-        twin.on_message(Nanos(1), from, Msg::PreVoted { epoch, granted: true });
+        replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }
-    let marks = |twin: &mut Replica| {
-        let wanted = |effect: Effect| match effect {
-            Effect::Store(StoreIn::Mark(marks)) => Some(marks),
+    let hard_state = |replica: &mut Replica| {
+        let as_hard_state = |effect: Effect| match effect {
+            Effect::Store(StoreIn::SaveHardState(hard_state)) => Some(hard_state),
             _ => None,
         };
-        twin.poll_effects().filter_map(wanted).next_back()
+        replica.poll_effects().filter_map(as_hard_state).next_back()
     };
-    let written = marks(&mut twin).expect("the node campaigns");
-    twin.on_marked(Nanos(2), &written);
+    let written = hard_state(&mut replica).expect("the node campaigns");
+    replica.on_hard_state_saved(Nanos(2), &written);
     for &from in &others {
-        let last_entry = LastEntry { history: Epoch(1), last };
-        twin.on_message(
+        let last_entry = LastEntry { epoch: Epoch(1), index: last };
+        replica.on_message(
             Nanos(3),
             from,
-            Msg::Voted { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
+            Msg::VoteResponse {
+                epoch,
+                granted: true,
+                report: LogReport { last_entry, ..LogReport::default() },
+            },
         );
     }
-    assert!(twin.is_leader());
-    let end = twin.last();
-    twin.on_durable(Nanos(4), end);
+    assert!(replica.is_leader());
+    let end = replica.last_index();
+    replica.on_durable(Nanos(4), end);
     for &from in &others {
-        let sent = Msg::Appended {
+        let ack = Msg::AppendResponse {
             epoch,
-            probe: 1,
+            read_round: 1,
             received: end,
             durable: end,
             snapshot: Index(0),
-            binds: 0,
+            lease_ms: 0,
             capacity: 0,
         };
-        twin.on_message(Nanos(5), from, sent);
+        replica.on_message(Nanos(5), from, ack);
     }
-    assert_eq!(twin.commit(), end);
+    assert_eq!(replica.commit(), end);
 }

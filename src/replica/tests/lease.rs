@@ -1,4 +1,4 @@
-//! Reads under the leader's lease, and what must not happen meanwhile.
+//! Tests of lease reads, and of the elections that the lease must block.
 
 use super::*;
 use crate::core::State;
@@ -7,163 +7,170 @@ use crate::lease::LeaseContact;
 const MS: u64 = 1_000_000;
 
 impl Cluster {
-    /// Three nodes with the lease switched on: the leader, which has the lease, and the other two.
-    fn leased() -> (Cluster, NodeId, [NodeId; 2]) {
-        let mut world = Cluster::new(3);
-        world.nodes.iter_mut().for_each(|node| node.options.timing.lease = true);
-        world.run(4000);
-        let leader = world.leader();
-        let soon = Nanos(world.now.0 + 100 * MS);
-        assert!(world.node(leader).has_lease(soon));
+    /// Creates three nodes with leases enabled. Returns the cluster, the leader (which holds the lease) and the followers.
+    fn with_lease() -> (Cluster, NodeId, [NodeId; 2]) {
+        let mut cluster = Cluster::new(3);
+        cluster.nodes.iter_mut().for_each(|node| node.options.timing.lease = true);
+        cluster.run(4000);
+        let leader = cluster.leader();
+        let within_lease = Nanos(cluster.now.0 + 100 * MS);
+        assert!(cluster.node(leader).has_lease(within_lease));
         let others = [1, 2, 3].map(NodeId).into_iter().filter(|&id| id != leader);
-        (world, leader, others.collect::<Vec<_>>().try_into().unwrap())
+        (cluster, leader, others.collect::<Vec<_>>().try_into().unwrap())
     }
 
-    /// Whether `at` answers read `id` without any message from another node.
-    fn reads_alone(&mut self, at: NodeId, id: u64) -> bool {
+    /// Whether `node_id` serves read `id` without any message from another node.
+    fn serves_read_locally(&mut self, node_id: NodeId, id: u64) -> bool {
         let now = self.now;
-        self.node(at).read(now, id);
-        self.node(at).on_tick(Nanos(now.0 + 1));
-        self.node(at)
+        self.node(node_id).read(now, id);
+        self.node(node_id).on_tick(Nanos(now.0 + 1));
+        self.node(node_id)
             .poll_effects()
-            .any(|effect| matches!(effect, Effect::ReadReady { id: of, .. } if of == id))
+            .any(|effect| matches!(effect, Effect::ReadReady { id: read_id, .. } if read_id == id))
     }
 }
 
 #[test]
 fn a_leader_reads_locally_until_its_lease_expires() {
-    let (mut world, leader, _) = Cluster::leased();
-    world.cut = vec![leader]; // From here on it receives no messages.
-    assert!(world.reads_alone(leader, 1));
-    world.now = Nanos(world.now.0 + 500 * MS);
-    assert!(world.reads_alone(leader, 2));
-    world.now = Nanos(world.now.0 + 200 * MS); // Three quarters of 900 ms have passed since the last answer.
-    assert!(!world.reads_alone(leader, 3));
+    let (mut cluster, leader, _) = Cluster::with_lease();
+    cluster.isolated = vec![leader]; // From here on it receives no messages.
+    assert!(cluster.serves_read_locally(leader, 1));
+    cluster.now = Nanos(cluster.now.0 + 500 * MS);
+    assert!(cluster.serves_read_locally(leader, 2));
+    cluster.now = Nanos(cluster.now.0 + 200 * MS); // Three quarters of 900 ms have passed since the last response.
+    assert!(!cluster.serves_read_locally(leader, 3));
 }
 
-/// A leader that was paused between reading the clock and the socket would answer reads that arrived after its lease
-/// had ended.
+/// Otherwise a leader that was paused between reading the clock and the socket could serve reads that arrived after its lease had
+/// expired.
 #[test]
 fn a_read_waits_for_a_fresh_clock_reading() {
-    let (mut world, leader, _) = Cluster::leased();
-    let now = world.now;
-    let node = world.node(leader);
+    let (mut cluster, leader, _) = Cluster::with_lease();
+    let now = cluster.now;
+    let node = cluster.node(leader);
     node.read(now, 1);
     node.on_tick(now);
-    let ready = |effect: &Effect| matches!(effect, Effect::ReadReady { .. });
-    assert!(!node.poll_effects().any(|effect| ready(&effect)));
+    let is_read_ready = |effect: &Effect| matches!(effect, Effect::ReadReady { .. });
+    assert!(!node.poll_effects().any(|effect| is_read_ready(&effect)));
     assert_eq!(node.deadline(), now.plus(Nanos(1)), "it asks for that look");
     node.on_tick(now.plus(Nanos(1)));
-    assert!(node.poll_effects().any(|effect| ready(&effect)));
+    assert!(node.poll_effects().any(|effect| is_read_ready(&effect)));
 }
 
 #[test]
 fn a_refused_connection_does_not_release_a_follower_from_the_lease() {
-    let (mut world, leader, [one, two]) = Cluster::leased();
-    world.cut = vec![leader];
-    let last_contact = world.now;
-    for follower in [one, two] {
-        world.node(follower).on_link_down(last_contact, leader, true);
+    let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
+    cluster.isolated = vec![leader];
+    let last_contact = cluster.now;
+    for follower in [follower_a, follower_b] {
+        cluster.node(follower).on_link_down(last_contact, leader, true);
     }
-    world.run(700);
-    assert!(world.nodes.iter().all(|node| node.me() == leader || !node.is_leader()), "{:?}", world.now);
-    world.run(1200);
-    assert_ne!(world.leader(), leader);
+    cluster.run(700);
+    assert!(
+        cluster.nodes.iter().all(|node| node.node_id() == leader || !node.is_leader()),
+        "{:?}",
+        cluster.now
+    );
+    cluster.run(1200);
+    assert_ne!(cluster.leader(), leader);
 }
 
-/// Without the lease, a refused port leads to a new leader at once.
+/// Without the lease, a refused connection triggers an immediate election.
 #[test]
 fn without_the_lease_a_refused_port_starts_an_election() {
-    let mut world = Cluster::new(3);
-    world.run(4000);
-    let leader = world.leader();
-    world.cut = vec![leader];
-    let now = world.now;
+    let mut cluster = Cluster::new(3);
+    cluster.run(4000);
+    let leader = cluster.leader();
+    cluster.isolated = vec![leader];
+    let now = cluster.now;
     for follower in [1, 2, 3].map(NodeId).into_iter().filter(|&id| id != leader) {
-        world.node(follower).on_link_down(now, leader, true);
+        cluster.node(follower).on_link_down(now, leader, true);
     }
-    world.run(100);
-    assert_ne!(world.leader(), leader);
+    cluster.run(100);
+    assert_ne!(cluster.leader(), leader);
 }
 
 #[test]
 fn a_restarted_node_waits_before_it_votes() {
-    let (mut world, leader, [one, two]) = Cluster::leased();
-    let now = world.now;
-    world.cut = vec![leader];
-    // After a restart the node knows of no leader; the other one has waited long enough, and asks for its vote.
-    world.nodes[one.0 as usize - 1].lease_contact = LeaseContact::at_start(now);
-    let (epoch, last_entry) = (Epoch(world.node(two).promised().0 + 1), world.node(two).last_entry());
-    let sender = world.node(two).member_id();
-    let ask = Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer: false, lost: None });
-    world.node(one).state = State::Follower { leader: None };
-    world.node(one).on_message(now, sender, ask.clone());
-    assert!(world.node(one).promised() < epoch, "a lease from before the restart may still apply");
-    world.node(one).on_tick(Nanos(now.0 + 10 * MS));
-    world.node(one).on_message(Nanos(now.0 + 1000 * MS), sender, ask);
-    assert_eq!(world.node(one).promised(), epoch);
+    let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
+    let now = cluster.now;
+    cluster.isolated = vec![leader];
+    // Follower A restarts and knows no leader. Follower B requests its vote.
+    cluster.nodes[follower_a.0 as usize - 1].lease_contact = LeaseContact::at_start(now);
+    let (epoch, last_entry) =
+        (Epoch(cluster.node(follower_b).promised().0 + 1), cluster.node(follower_b).last_entry());
+    let sender = cluster.node(follower_b).member_id();
+    let vote_request =
+        Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: false, lost_index: None });
+    cluster.node(follower_a).state = State::Follower { leader: None };
+    cluster.node(follower_a).on_message(now, sender, vote_request.clone());
+    assert!(cluster.node(follower_a).promised() < epoch, "a lease from before the restart may still apply");
+    cluster.node(follower_a).on_tick(Nanos(now.0 + 10 * MS));
+    cluster.node(follower_a).on_message(Nanos(now.0 + 1000 * MS), sender, vote_request);
+    assert_eq!(cluster.node(follower_a).promised(), epoch);
 }
 
-/// Regression: a candidate was refused only if its epoch was new to this node. If another node had already
-/// announced the epoch, the candidate got the vote, and led while the previous leader still answered reads by its
-/// lease.
+/// Regression: the lease blocked a vote only if the candidate's epoch was new to the voter. Otherwise the candidate was elected
+/// while the previous leader still served lease reads.
 #[test]
-fn a_bound_node_does_not_vote_even_in_a_promised_epoch() {
-    let (mut world, leader, [one, two]) = Cluster::leased();
-    let now = world.now;
-    world.cut = vec![leader];
-    let epoch = Epoch(world.node(two).promised().0 + 1);
-    let (last_entry, sender) = (world.node(two).last_entry(), world.node(two).member_id());
+fn lease_blocks_vote_even_in_promised_epoch() {
+    let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
+    let now = cluster.now;
+    cluster.isolated = vec![leader];
+    let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
+    let (last_entry, sender) = (cluster.node(follower_b).last_entry(), cluster.node(follower_b).member_id());
     let report =
-        Msg::Voted { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
-    world.node(one).on_message(now, sender, report);
-    assert_eq!(world.node(one).promised(), epoch);
-    let ask = |transfer| Msg::Vote(Vote { epoch, last_entry, resolve: false, transfer, lost: None });
-    world.node(one).on_message(now, sender, ask(false));
-    assert_eq!(world.node(one).vote(), None);
-    world.node(one).on_message(now, sender, ask(true));
-    assert_eq!(world.node(one).vote(), Some(sender), "the leader has sent this one");
+        Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
+    cluster.node(follower_a).on_message(now, sender, report);
+    assert_eq!(cluster.node(follower_a).promised(), epoch);
+    let vote_request =
+        |transfer| Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer, lost_index: None });
+    cluster.node(follower_a).on_message(now, sender, vote_request(false));
+    assert_eq!(cluster.node(follower_a).vote(), None);
+    cluster.node(follower_a).on_message(now, sender, vote_request(true));
+    assert_eq!(cluster.node(follower_a).vote(), Some(sender), "the leader has sent this one");
 }
 
 #[test]
 fn a_transfer_ends_the_lease() {
-    let (mut world, leader, [heir, _]) = Cluster::leased();
-    let now = world.now;
-    let node = world.node(leader);
-    node.transfer(now, heir).unwrap();
+    let (mut cluster, leader, [transferee, _]) = Cluster::with_lease();
+    let now = cluster.now;
+    let node = cluster.node(leader);
+    node.transfer_leadership(now, transferee).unwrap();
     node.flush(now);
-    assert!(node.poll_effects().any(|e| matches!(e, Effect::Send { msg: Msg::TakeOver { .. }, .. })));
-    // The message is on its way: its receiver may campaign, even much later, because followers release it from the
-    // lease.
-    assert!(!world.reads_alone(leader, 1));
-    world.run(100);
-    assert!(!world.node(leader).has_lease(Nanos(now.0 + 100 * MS)), "nor is it renewed");
+    assert!(node.poll_effects().any(|e| matches!(e, Effect::Send { msg: Msg::TimeoutNow { .. }, .. })));
+    // Once `TimeoutNow` is sent, the transferee may be elected at any later time, regardless of the lease.
+    assert!(!cluster.serves_read_locally(leader, 1));
+    cluster.run(100);
+    assert!(!cluster.node(leader).has_lease(Nanos(now.0 + 100 * MS)), "nor is it renewed");
 }
 
 #[test]
 fn a_node_with_the_lease_off_is_not_bound() {
-    let (mut world, leader, [one, two]) = Cluster::leased();
-    for follower in [one, two] {
-        world.node(follower).options.timing.lease = false;
+    let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
+    for follower in [follower_a, follower_b] {
+        cluster.node(follower).options.timing.lease = false;
     }
-    world.run(1000);
-    assert!(!world.reads_alone(leader, 1));
-    // Asked with a probe, the followers still confirm the read.
-    world.run(10);
-    assert!(world.reads.iter().any(|&(at, id, index)| (at, id) == (leader, 1) && index.is_some()));
+    cluster.run(1000);
+    assert!(!cluster.serves_read_locally(leader, 1));
+    // The followers still confirm the read through a read round.
+    cluster.run(10);
+    assert!(
+        cluster.reads.iter().any(|&(node_id, id, index)| (node_id, id) == (leader, 1) && index.is_some())
+    );
 }
 
-/// Seed 352: a read that arrived under the lease, and was processed after the lease had expired, asked for a new
-/// clock reading again and again.
+/// Seed 352: a read that arrived under the lease, but was processed after its expiry, scheduled immediate turns in an endless
+/// loop.
 #[test]
-fn a_read_needs_a_probe_after_the_lease_expires() {
-    let (mut world, leader, _) = Cluster::leased();
-    world.cut = vec![leader];
-    let later = Nanos(world.now.0 + 800 * MS);
-    let now = world.now;
-    let node = world.node(leader);
+fn read_needs_quorum_after_lease_expires() {
+    let (mut cluster, leader, _) = Cluster::with_lease();
+    cluster.isolated = vec![leader];
+    let after_expiry = Nanos(cluster.now.0 + 800 * MS);
+    let now = cluster.now;
+    let node = cluster.node(leader);
     node.read(now, 1);
-    node.on_tick(later);
-    node.flush(later);
-    assert!(node.deadline() > later, "{:?}", node.deadline());
+    node.on_tick(after_expiry);
+    node.flush(after_expiry);
+    assert!(node.deadline() > after_expiry, "{:?}", node.deadline());
 }

@@ -1,39 +1,39 @@
-//! Which followers a leader asks to confirm reads.
+//! Tests which followers a leader contacts to confirm reads.
 
 use super::*;
 
-/// The followers that the leader asks to answer at once.
-fn asked(world: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
-    let now = world.now;
-    world.node(leader).flush(now);
-    let asks = world.node(leader).out.iter().filter_map(|effect| match effect {
-        Effect::Send { to, msg: Msg::Append(append) } if append.answer => Some(*to),
+/// The followers from which the leader requests an immediate response.
+fn read_round_targets(cluster: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
+    let now = cluster.now;
+    cluster.node(leader).flush(now);
+    let targets = cluster.node(leader).effects.iter().filter_map(|effect| match effect {
+        Effect::Send { to, msg: Msg::Append(append) } if append.needs_response => Some(*to),
         _ => None,
     });
-    asks.collect()
+    targets.collect()
 }
 
 #[test]
-fn a_lone_read_asks_one_follower_and_the_other_if_that_one_is_late() {
-    let mut world = Cluster::new(3);
-    world.run(3_000);
-    let leader = world.leader();
-    let read = |world: &mut Cluster, id| {
-        let now = world.now;
-        world.node(leader).read(now, id);
-        let asked = asked(world, leader);
-        world.settle();
-        (asked, world.reads.iter().any(|&(_, answered, index)| answered == id && index.is_some()))
+fn read_contacts_second_follower_only_if_first_is_slow() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let leader = cluster.leader();
+    let read = |cluster: &mut Cluster, id| {
+        let now = cluster.now;
+        cluster.node(leader).read(now, id);
+        let targets = read_round_targets(cluster, leader);
+        cluster.run_until_idle();
+        (targets, cluster.reads.iter().any(|&(_, completed, index)| completed == id && index.is_some()))
     };
-    let (quick, answered) = read(&mut world, 1);
-    assert_eq!((quick.len(), answered), (1, true));
-    world.cut = quick.clone();
-    assert_eq!(read(&mut world, 2), (quick.clone(), false));
-    world.now = world.node(leader).deadline();
-    let now = world.now;
-    world.node(leader).on_tick(now);
-    world.settle();
-    assert!(world.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()), "{:?}", world.reads);
-    let (next, answered) = read(&mut world, 3);
-    assert!(answered && next != quick, "a slow follower is not probed first: {next:?}");
+    let (fastest, completed) = read(&mut cluster, 1);
+    assert_eq!((fastest.len(), completed), (1, true));
+    cluster.isolated = fastest.clone();
+    assert_eq!(read(&mut cluster, 2), (fastest.clone(), false));
+    cluster.now = cluster.node(leader).deadline();
+    let now = cluster.now;
+    cluster.node(leader).on_tick(now);
+    cluster.run_until_idle();
+    assert!(cluster.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()), "{:?}", cluster.reads);
+    let (next, completed) = read(&mut cluster, 3);
+    assert!(completed && next != fastest, "a slow follower is not probed first: {next:?}");
 }

@@ -1,4 +1,4 @@
-//! A cluster as its clients see it: ports, bytes and time. `simulated` and `processes` implement it.
+//! The `Cluster` trait: a client's interface to a test cluster. `simulated` and `processes` implement it.
 
 mod certificates;
 pub mod processes;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_pipeline::peer::DirKey;
 
-/// A cluster starts with this many nodes. The rights search removes the last one, which leaves three members.
-pub const FOUNDERS: u8 = 4;
+/// The initial cluster size. The permission search removes the last node, which leaves three members.
+pub const INITIAL_NODES: u8 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Port {
@@ -32,26 +32,26 @@ impl Port {
     };
 
     /// The configuration key of the port's address.
-    pub fn key(self) -> &'static str {
+    pub fn config_key(self) -> &'static str {
         ["native", "zk", "zk-tls", "etcd", "consul", "consul-tls", "consul-dns", "admin", "peer"]
             [self as usize]
     }
 }
 
-/// The number of a client connection.
+/// The id of a client connection.
 pub type Conn = u64;
 
 /// The configuration that all nodes share.
 #[derive(Clone)]
 pub struct Settings {
     /// Configuration keys of the doors, in TOML.
-    pub doors: String,
+    pub doors_toml: String,
     /// Files that these keys refer to: relative path and content.
     pub files: Vec<(&'static str, String)>,
     pub peer_secret: String,
 }
 
-/// Only `wait` lets time pass. Nodes are numbered from 1.
+/// A cluster under test. Simulated time advances only while the caller waits. Nodes are numbered from 1.
 pub trait Cluster {
     /// A simulated cluster has no admin port, and is never slowed down by other programs.
     fn is_simulated(&self) -> bool;
@@ -59,10 +59,10 @@ pub trait Cluster {
     /// The time since the start.
     fn now(&self) -> Duration;
 
-    /// Moves bytes for this long. Fails if a node has stopped on its own.
-    fn wait(&mut self, span: Duration) -> Result<(), String>;
+    /// Runs the cluster and its connections for `duration`. Fails if a node has stopped unexpectedly.
+    fn wait(&mut self, duration: Duration) -> Result<(), String>;
 
-    /// Opens a connection. `receive` reports a failure.
+    /// Opens a connection. If that fails, `receive` returns `None`.
     fn connect(&mut self, node: u8, port: Port) -> Conn;
 
     fn send(&mut self, conn: Conn, bytes: &[u8]);
@@ -78,7 +78,7 @@ pub trait Cluster {
     fn start(&mut self, node: u8) -> Result<(), String>;
 
     /// The key of a node's data directory.
-    fn key(&self, node: u8) -> Result<Arc<DirKey>, String>;
+    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>, String>;
 
     /// Waits until these nodes have digests of their whole state at the same log index, and returns them.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String>;
@@ -91,12 +91,12 @@ struct Buffers {
     input: Vec<u8>,
     /// The server has closed the connection, or it has failed.
     is_ended: bool,
-    /// When the client has closed the connection.
-    closed: Option<Duration>,
+    /// The time at which the client closed the connection.
+    closed_at: Option<Duration>,
 }
 
 impl Buffers {
-    fn take(&mut self) -> Option<Vec<u8>> {
+    fn take_input(&mut self) -> Option<Vec<u8>> {
         (!self.is_ended || !self.input.is_empty()).then(|| std::mem::take(&mut self.input))
     }
 }

@@ -21,35 +21,37 @@ use rustls::ClientConfig;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{Buffers, Cluster, Conn, FOUNDERS, Port, Settings, certificates};
+use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings, certificates};
 
-/// This node configures no admin rights, so it requires its admin token. The other nodes require the operator's certificate.
-const OPEN_NODE: u8 = 1;
+/// This node has no admin permissions configured, so it requires its admin token. The other nodes require the operator's
+/// certificate.
+const TOKEN_AUTH_NODE: u8 = 1;
 
 /// The time limit for the start of the cluster, and for a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-const RIGHTS: &str = "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
+const PERMISSIONS_TOML: &str =
+    "may-see = ['anybody']\nmay-operate = ['CN=operator']\nmay-read-all = ['CN=operator']\n";
 
 /// The time limit for sending the output of a closed connection.
 const LINGER: Duration = Duration::from_secs(2);
 
-const PORTS: u16 = Port::ALL.len() as u16;
+const PORTS_PER_NODE: u16 = Port::ALL.len() as u16;
 
-pub struct Processes {
+pub struct ProcessCluster {
     program: PathBuf,
     bug: Option<Bug>,
     dir: TempDir,
-    /// The ports of the nodes follow this one, which reserves them against other searches.
+    /// The port just below the nodes' ports. Keeping it bound reserves the range against concurrent searches.
     first_port: (u16, TcpListener),
     children: BTreeMap<u8, Child>,
-    /// The TLS configurations without a certificate, with the operator's, and with that of the last founder.
-    pub anonymous: Arc<ClientConfig>,
-    operator: Arc<ClientConfig>,
-    founder: Arc<ClientConfig>,
-    started: Instant,
+    /// The client TLS configurations: without a certificate, with the operator's certificate, and with the last initial member's.
+    pub anonymous_tls: Arc<ClientConfig>,
+    operator_tls: Arc<ClientConfig>,
+    member_tls: Arc<ClientConfig>,
+    started_at: Instant,
     links: BTreeMap<Conn, (Socket, Buffers)>,
-    serial: Conn,
+    last_conn: Conn,
 }
 
 /// Finds free ports below the range that the kernel assigns to clients.
@@ -57,59 +59,65 @@ fn reserve_ports() -> Option<(u16, TcpListener)> {
     let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
     (30_000..32_700).step_by(50).find_map(|first| {
         let guard = bind(first)?;
-        (1..=PORTS * u16::from(FOUNDERS)).all(|nth| bind(first + nth).is_some()).then_some((first, guard))
+        (1..=PORTS_PER_NODE * u16::from(INITIAL_NODES))
+            .all(|offset| bind(first + offset).is_some())
+            .then_some((first, guard))
     })
 }
 
-/// Whether the kernel has all output of a connection.
+/// Whether all output of a connection has been passed to the kernel.
 fn is_sent(socket: &Socket, buffers: &Buffers) -> bool {
     let is_handshaking = matches!(socket, Socket::Tls(tls) if tls.0.is_handshaking());
-    buffers.output.is_empty() && !socket.holds_back() && !is_handshaking
+    buffers.output.is_empty() && !socket.has_pending_output() && !is_handshaking
 }
 
-impl Processes {
+impl ProcessCluster {
     /// Starts the nodes in a new directory next to `program`, and waits until the cluster has recorded their keys.
-    pub fn new(program: &Path, settings: &Settings, bug: Option<Bug>) -> Result<Processes, String> {
-        Processes::found(program, settings, bug)
-            .map_err(|why| format!("cannot start a cluster of {}: {why}", program.display()))
+    pub fn new(program: &Path, settings: &Settings, bug: Option<Bug>) -> Result<ProcessCluster, String> {
+        ProcessCluster::bootstrap(program, settings, bug)
+            .map_err(|error| format!("cannot start a cluster of {}: {error}", program.display()))
     }
 
-    fn found(program: &Path, settings: &Settings, bug: Option<Bug>) -> Result<Processes, Box<dyn Error>> {
+    fn bootstrap(
+        program: &Path,
+        settings: &Settings,
+        bug: Option<Bug>,
+    ) -> Result<ProcessCluster, Box<dyn Error>> {
         let program = program.canonicalize()?;
         let dir = TempDir::with_prefix_in("cluster-", program.parent().ok_or("it is not a file")?)?;
         let file = |name: &str| dir.path().join(name);
         certificates::write(
             dir.path(),
-            (1..=FOUNDERS).map(|id| format!("node-{id}")).chain(["operator".into()]),
+            (1..=INITIAL_NODES).map(|id| format!("node-{id}")).chain(["operator".into()]),
         )?;
         fs::write(file("peer.secret"), &settings.peer_secret)?;
         settings.files.iter().try_for_each(|(name, text)| fs::write(file(name), text))?;
-        let certified = |name: &str| {
+        let tls_for = |name: &str| {
             let (certificate, key) = (file(&format!("{name}.pem")), file(&format!("{name}.key")));
-            quorate_tls::client(&file("ca.pem"), Some((&certificate, &key)))
+            quorate_tls::client_config(&file("ca.pem"), Some((&certificate, &key)))
         };
-        let mut cluster = Processes {
-            anonymous: quorate_tls::client(&file("ca.pem"), None)?,
-            operator: certified("operator")?,
-            founder: certified(&format!("node-{FOUNDERS}"))?,
+        let mut cluster = ProcessCluster {
+            anonymous_tls: quorate_tls::client_config(&file("ca.pem"), None)?,
+            operator_tls: tls_for("operator")?,
+            member_tls: tls_for(&format!("node-{INITIAL_NODES}"))?,
             first_port: reserve_ports().ok_or("no ports between 30000 and 32700 are free")?,
             program,
             bug,
             dir,
             children: BTreeMap::new(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             links: BTreeMap::new(),
-            serial: 0,
+            last_conn: 0,
         };
-        for node in 1..=FOUNDERS {
-            fs::write(cluster.file(node, ".toml"), cluster.configuration(node) + &settings.doors)?;
+        for node in 1..=INITIAL_NODES {
+            fs::write(cluster.file(node, ".toml"), cluster.configuration(node) + &settings.doors_toml)?;
             if !cluster.command("format", node)?.status()?.success() {
                 return Err(cluster.log_tail(node).into());
             }
             cluster.start(node)?;
         }
         cluster.retry("record the keys of its members", |cluster| {
-            let status = cluster.operate(2, "GET /status")?;
+            let status = cluster.admin_json(2, "GET /status")?;
             status["members"].as_array()?.iter().all(|member| member["key"].is_string()).then_some(())
         })?;
         Ok(cluster)
@@ -117,28 +125,33 @@ impl Processes {
 
     fn configuration(&self, node: u8) -> String {
         let members: Vec<_> =
-            (1..=FOUNDERS).map(|id| format!("{id}={}", self.address(id, Port::Peer))).collect();
+            (1..=INITIAL_NODES).map(|id| format!("{id}={}", self.address(id, Port::Peer))).collect();
         let mut text = format!(
             "node = {node}\ncluster = '{:032x}'\nmembers = {members:?}\ndata = 'node-{node}'\ndisk = '1G'\ncores = 1\n\
              pin = 'no'\npeer-secret = 'peer.secret'\ntls-ca = 'ca.pem'\ntls-cert = 'node-{node}.pem'\n\
              tls-key = 'node-{node}.key'\ntls-clients = 'optional'\n",
             std::process::id()
         );
-        text.extend(Port::ALL.map(|port| format!("{} = '{}'\n", port.key(), self.address(node, port))));
-        if node != OPEN_NODE {
-            text += RIGHTS;
+        text.extend(
+            Port::ALL.map(|port| format!("{} = '{}'\n", port.config_key(), self.address(node, port))),
+        );
+        if node != TOKEN_AUTH_NODE {
+            text += PERMISSIONS_TOML;
         }
         text
     }
 
     pub fn address(&self, node: u8, port: Port) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.first_port.0 + 1 + u16::from(node - 1) * PORTS + port as u16))
+        SocketAddr::from((
+            [127, 0, 0, 1],
+            self.first_port.0 + 1 + u16::from(node - 1) * PORTS_PER_NODE + port as u16,
+        ))
     }
 
     /// Keeps the data and the logs of a failed run, and adds their location to its error.
-    pub fn keep_files(&mut self, why: String) -> String {
+    pub fn keep_files(&mut self, error: String) -> String {
         self.dir.disable_cleanup(true);
-        format!("{why}\nThe data and the logs are in {}", self.dir.path().display())
+        format!("{error}\nThe data and the logs are in {}", self.dir.path().display())
     }
 
     fn file(&self, node: u8, suffix: &str) -> PathBuf {
@@ -151,10 +164,10 @@ impl Processes {
         lines[lines.len().saturating_sub(8)..].join("\n")
     }
 
-    fn command(&self, verb: &str, node: u8) -> io::Result<Command> {
+    fn command(&self, subcommand: &str, node: u8) -> io::Result<Command> {
         let log = File::options().create(true).append(true).open(self.file(node, ".log"))?;
         let mut command = Command::new(&self.program);
-        command.args([verb, "--config"]).arg(self.file(node, ".toml")).current_dir(self.dir.path());
+        command.args([subcommand, "--config"]).arg(self.file(node, ".toml")).current_dir(self.dir.path());
         command.envs(self.bug.map(|bug| ("QUORATE_BUG", bug.name())));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
@@ -170,19 +183,23 @@ impl Processes {
     }
 
     /// Sends a request to an admin port as the operator. Returns the body of the response.
-    fn operate(&self, node: u8, request: &str) -> Option<Value> {
+    fn admin_json(&self, node: u8, request: &str) -> Option<Value> {
         let response = String::from_utf8(self.request(node, request)?).ok()?;
         serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()
     }
 
     fn request(&self, node: u8, request: &str) -> Option<Vec<u8>> {
-        let mut socket = self.dial(node, Port::Admin, Some(&self.operator)).ok()?;
+        let mut socket = self.dial(node, Port::Admin, Some(&self.operator_tls)).ok()?;
         write!(socket, "{request} HTTP/1.1\r\nConnection: close\r\n\r\n").ok()?;
         let mut response = Vec::new();
         socket.read_to_end(&mut response).ok().map(|_| response)
     }
 
-    fn retry<T>(&mut self, what: &str, attempt: impl Fn(&Processes) -> Option<T>) -> Result<T, String> {
+    fn retry<T>(
+        &mut self,
+        description: &str,
+        attempt: impl Fn(&ProcessCluster) -> Option<T>,
+    ) -> Result<T, String> {
         let deadline = self.now() + TIMEOUT;
         while self.now() < deadline {
             if let Some(result) = attempt(self) {
@@ -190,14 +207,15 @@ impl Processes {
             }
             self.wait(Duration::from_millis(100))?;
         }
-        Err(format!("the cluster did not {what} within {TIMEOUT:?}"))
+        Err(format!("the cluster did not {description} within {TIMEOUT:?}"))
     }
 
-    /// Moves a connection's bytes in both directions, and removes the connection if the client is done with it.
+    /// Reads from and writes to a connection's socket. Removes a closed connection once its output is sent or `LINGER` has
+    /// passed.
     fn pump(&mut self, conn: Conn) {
         let now = self.now();
         let Some((socket, buffers)) = self.links.get_mut(&conn) else { return };
-        let is_fatal = |why: io::Error| why.kind() != ErrorKind::WouldBlock;
+        let is_fatal = |error: io::Error| error.kind() != ErrorKind::WouldBlock;
         // `read_to_end` keeps the bytes that it has read before an error.
         buffers.is_ended |= socket.read_to_end(&mut buffers.input).map_or_else(is_fatal, |_| true);
         while !buffers.output.is_empty()
@@ -206,7 +224,7 @@ impl Processes {
             buffers.output.drain(..count);
         }
         if buffers
-            .closed
+            .closed_at
             .is_some_and(|closed| is_sent(socket, buffers) || buffers.is_ended || now > closed + LINGER)
         {
             self.links.remove(&conn);
@@ -214,21 +232,21 @@ impl Processes {
     }
 }
 
-impl Cluster for Processes {
+impl Cluster for ProcessCluster {
     fn is_simulated(&self) -> bool {
         false
     }
 
     fn now(&self) -> Duration {
-        self.started.elapsed()
+        self.started_at.elapsed()
     }
 
-    fn wait(&mut self, span: Duration) -> Result<(), String> {
-        std::thread::sleep(span);
+    fn wait(&mut self, duration: Duration) -> Result<(), String> {
+        std::thread::sleep(duration);
         let busy = self
             .links
             .iter()
-            .filter(|(_, (socket, buffers))| buffers.closed.is_some() || !is_sent(socket, buffers));
+            .filter(|(_, (socket, buffers))| buffers.closed_at.is_some() || !is_sent(socket, buffers));
         busy.map(|(conn, _)| *conn).collect::<Vec<_>>().into_iter().for_each(|conn| self.pump(conn));
         match self.children.iter_mut().find_map(|(node, child)| Some((*node, child.try_wait().ok()??))) {
             Some((node, status)) => {
@@ -241,16 +259,16 @@ impl Cluster for Processes {
     fn connect(&mut self, node: u8, port: Port) -> Conn {
         let tls = match port {
             Port::Zk | Port::Consul | Port::Dns => None,
-            Port::Peer => Some(&self.founder),
-            _ => Some(&self.anonymous),
+            Port::Peer => Some(&self.member_tls),
+            _ => Some(&self.anonymous_tls),
         };
-        self.serial += 1;
+        self.last_conn += 1;
         if let Ok(socket) = self.dial(node, port, tls)
             && socket.stream().set_nonblocking(true).is_ok()
         {
-            self.links.insert(self.serial, (socket, Buffers::default()));
+            self.links.insert(self.last_conn, (socket, Buffers::default()));
         }
-        self.serial
+        self.last_conn
     }
 
     fn send(&mut self, conn: Conn, bytes: &[u8]) {
@@ -262,12 +280,12 @@ impl Cluster for Processes {
 
     fn receive(&mut self, conn: Conn) -> Option<Vec<u8>> {
         self.pump(conn);
-        self.links.get_mut(&conn)?.1.take()
+        self.links.get_mut(&conn)?.1.take_input()
     }
 
     fn close(&mut self, conn: Conn) {
         let now = self.now();
-        self.links.entry(conn).and_modify(|(_, buffers)| buffers.closed = Some(now));
+        self.links.entry(conn).and_modify(|(_, buffers)| buffers.closed_at = Some(now));
         self.pump(conn);
     }
 
@@ -281,35 +299,38 @@ impl Cluster for Processes {
 
     fn start(&mut self, node: u8) -> Result<(), String> {
         let child = self.command("serve", node).and_then(|mut command| command.spawn());
-        self.children.insert(node, child.map_err(|why| format!("node {node} does not start: {why}"))?);
+        self.children.insert(node, child.map_err(|error| format!("node {node} does not start: {error}"))?);
         Ok(())
     }
 
-    fn key(&self, node: u8) -> Result<Arc<DirKey>, String> {
+    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>, String> {
         let file = self.file(node, "/key");
         let seed = fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok());
         Ok(Arc::new(DirKey::from_seed(&seed.ok_or(format!("cannot read a key from {}", file.display()))?)))
     }
 
-    /// Equal states at the same index give equal snapshots.
+    /// Uses snapshot hashes as digests, because equal states at the same index give equal snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
-        // The open node denies the operator's downloads. This function restarts it with the rights that the other nodes grant.
-        self.kill(OPEN_NODE);
-        let configuration = self.configuration(OPEN_NODE) + RIGHTS;
-        fs::write(self.file(OPEN_NODE, ".toml"), configuration).map_err(|why| why.to_string())?;
-        self.start(OPEN_NODE)?;
+        // `TOKEN_AUTH_NODE` denies the operator's downloads, so restart it with the same permissions as the other nodes.
+        self.kill(TOKEN_AUTH_NODE);
+        let configuration = self.configuration(TOKEN_AUTH_NODE) + PERMISSIONS_TOML;
+        fs::write(self.file(TOKEN_AUTH_NODE, ".toml"), configuration).map_err(|error| error.to_string())?;
+        self.start(TOKEN_AUTH_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
             let trailer = |&node: &u8| {
                 Trailer::decode(cluster.request(node, "GET /snapshot")?.last_chunk::<PAGE>()?).ok()?
             };
-            let all: Vec<Trailer> = nodes.iter().map(trailer).collect::<Option<_>>()?;
-            all.iter().all(|one| one.index == all[0].index).then(|| all.iter().map(|one| one.data).collect())
+            let trailers: Vec<Trailer> = nodes.iter().map(trailer).collect::<Option<_>>()?;
+            trailers
+                .iter()
+                .all(|trailer| trailer.index == trailers[0].index)
+                .then(|| trailers.iter().map(|trailer| trailer.data_hash).collect())
         })
     }
 }
 
-impl Drop for Processes {
+impl Drop for ProcessCluster {
     fn drop(&mut self) {
-        (1..=FOUNDERS).for_each(|node| self.kill(node));
+        (1..=INITIAL_NODES).for_each(|node| self.kill(node));
     }
 }

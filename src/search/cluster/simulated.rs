@@ -13,26 +13,26 @@ use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{
     BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
 };
-use quorate_doors::etcd::{self, Etcd, Passwords};
-use quorate_doors::exchange::Exchange;
-use quorate_doors::{Args, Host, NodeKeys, Seen, Servers, consul, consul_dns, native, zk};
-use quorate_journal::{self as journal, Expect, Params};
+use quorate_doors::etcd::{self, Etcd, PasswordWorker};
+use quorate_doors::exchange::MoverChannels;
+use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
+use quorate_journal::{self as journal, ExpectedOwner, Params};
 use quorate_pipeline::apply::Apply;
-use quorate_pipeline::edge::{Edge, Limits};
-use quorate_pipeline::lane::{Rx, Tx, lane};
-use quorate_pipeline::node::{AdminEnd, Core, Tuning};
+use quorate_pipeline::channel::{Rx, Tx, channel};
+use quorate_pipeline::edge::{ConnectionLimits, Edge};
+use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
-use quorate_pipeline::peer::{Asked, Desk, DirKey, Secrets};
+use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
 use quorate_realms::Machine;
-use quorate_sim::atlas::Atlas;
+use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::machine::{CLUSTER, VirtualPorts, with_event};
-use quorate_sim::net::{NetNews, NetWork, VirtualNet, address, caller};
+use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
 
-use super::{Buffers, Cluster, Conn, FOUNDERS, Port, Settings};
+use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
 /// The time that one turn of a node takes.
-const TURN: Nanos = Nanos(50_000);
+const TURN_DURATION: Nanos = Nanos(50_000);
 
 /// The wall clock at the start.
 pub const WALL_MS: u64 = 1_700_000_000_000;
@@ -44,22 +44,22 @@ thread_local! {
 }
 
 enum Event {
-    Net(NetWork),
+    Net(NetTask),
     /// A disk operation of a node completes.
     Disk(u8, u64),
 }
 
 struct Process {
-    core: Core,
+    core: CoreStages,
     edge: Edge,
     servers: Servers,
-    passwords: Arc<Passwords>,
-    /// Requests that the peer port passes on to the admin door, and the responses.
-    requests: Rx<(ConnId, Asked)>,
+    passwords: Arc<PasswordWorker>,
+    /// Requests that the peer port forwards to the admin server, and the responses.
+    requests: Rx<(ConnId, AdminQuery)>,
     responses: Tx<(ConnId, Vec<u8>)>,
-    _admin: AdminEnd,
-    /// The way to the node's mover, and whether the node has woken it.
-    mover: Option<(Arc<Exchange>, Arc<AtomicBool>)>,
+    _admin: AdminChannels,
+    /// The channels to the node's mover, and whether the node has woken the mover.
+    mover: Option<(Arc<MoverChannels>, Arc<AtomicBool>)>,
 }
 
 struct Node {
@@ -75,7 +75,7 @@ struct Link {
     is_sending: bool,
 }
 
-pub struct Simulated {
+pub struct SimCluster {
     settings: Settings,
     has_movers: bool,
     now: Nanos,
@@ -109,49 +109,51 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     })
 }
 
-/// Clients dial the position of a port in `Port::ALL`.
-fn listener(port: u16) -> Listener {
+/// Maps a simulated port number, which is an index into `Port::ALL`, to its listener.
+fn listener_for(port: u16) -> Listener {
     match Port::ALL.get(usize::from(port)) {
         Some(Port::Native) => native::LISTENER,
-        Some(Port::Zk | Port::ZkTls) => zk::PLAIN,
-        Some(Port::Etcd) => etcd::CALLS,
+        Some(Port::Zk | Port::ZkTls) => zk::PLAIN_LISTENER,
+        Some(Port::Etcd) => etcd::CLIENT_LISTENER,
         Some(Port::Consul | Port::ConsulTls) => consul::LISTENER,
         Some(Port::Dns) => consul_dns::LISTENER,
         Some(Port::Admin | Port::Peer) | None => Listener::PEERS,
     }
 }
 
-impl Simulated {
-    pub fn new(settings: Settings, seed: u64) -> Result<Simulated, String> {
-        Simulated::found(settings, seed, false)
+impl SimCluster {
+    pub fn new(settings: Settings, seed: u64) -> Result<SimCluster, String> {
+        SimCluster::bootstrap(settings, seed, false)
     }
 
     /// A cluster that is configured for a move. The caller drives the movers.
-    pub fn moving(settings: Settings, seed: u64) -> Result<Simulated, String> {
-        Simulated::found(settings, seed, true)
+    pub fn with_movers(settings: Settings, seed: u64) -> Result<SimCluster, String> {
+        SimCluster::bootstrap(settings, seed, true)
     }
 
-    fn found(settings: Settings, seed: u64, has_movers: bool) -> Result<Simulated, String> {
+    fn bootstrap(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster, String> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
-        let ids = (1..=FOUNDERS).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
-        let founder =
-            |me: MemberId| Member::new(me.id, me.incarnation, Role::Voter, address(me.id).to_string());
-        let members = Membership::new(ids.clone().map(founder).collect());
+        let ids =
+            (1..=INITIAL_NODES).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
+        let initial_member = |member_id: MemberId| {
+            Member::new(member_id.id, member_id.incarnation, Role::Voter, address(member_id.id).to_string())
+        };
+        let members = Membership::new(ids.clone().map(initial_member).collect());
         let mut nodes = Vec::new();
-        for me in ids {
-            let mut disk = VirtualDisk::new(rng.fork(), Atlas::none());
-            journal::format(&mut disk, CLUSTER, me, members.clone(), BootCount(1), &params())
-                .map_err(|why| why.to_string())?;
+        for member_id in ids {
+            let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
+            journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &params())
+                .map_err(|error| error.to_string())?;
             nodes.push(Node { disk, process: None, next_turn: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
-        net.start(caller(0));
+        net.start(caller_id(0));
         let (events, links, by_id) = Default::default();
         let mut cluster =
-            Simulated { settings, has_movers, now: Nanos(1), events, serial: 0, net, nodes, links, by_id };
-        (1..=FOUNDERS).try_for_each(|node| cluster.start(node))?;
+            SimCluster { settings, has_movers, now: Nanos(1), events, serial: 0, net, nodes, links, by_id };
+        (1..=INITIAL_NODES).try_for_each(|node| cluster.start(node))?;
         Ok(cluster)
     }
 
@@ -160,111 +162,126 @@ impl Simulated {
     }
 
     fn open(&mut self, id: NodeId) -> Result<Process, Box<dyn std::error::Error>> {
-        let (now, key) = (self.now, self.key(id.0)?);
+        let (now, key) = (self.now, self.dir_key(id.0)?);
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
-        let opened =
-            journal::open(disk, &params(), Expect { cluster: Some(CLUSTER), node: Some(id) }, random())?;
-        let origin = Origin::new(id, 0, opened.marks.boot);
-        let tuning = Tuning { seed: random(), order: OrderLimits::of(&params()), ..Tuning::default() };
-        let (mut core, mut edges, _admin) = Core::new(now, opened, disk, &tuning, 1)?;
-        core.sign_with(Some(key), std::array::from_fn(|_| random() as u8));
-        core.peers.believe_only(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
-        core.peers.listen_at(address(id).port());
-        let ((asked, requests), (responses, said)) = (lane(64), lane(64));
-        core.peers.answer_by(Desk { asked, said });
+        let opened = journal::open(
+            disk,
+            &params(),
+            ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) },
+            random(),
+        )?;
+        let origin = Origin::new(id, 0, opened.hard_state.boot);
+        let tuning =
+            Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
+        let (mut core, mut edges, _admin) = CoreStages::new(now, opened, disk, &tuning, 1)?;
+        core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
+        core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
+        core.peers.set_listen_port(address(id).port());
+        let ((requests_tx, requests), (responses, responses_rx)) = (channel(64), channel(64));
+        core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });
 
-        let args = Args::from_toml(&self.settings.doors)?;
-        let keys = NodeKeys {
+        let args = Args::from_toml(&self.settings.doors_toml)?;
+        let node_settings = NodeSettings {
             id,
-            data: Path::new("data"),
+            data_dir: Path::new("data"),
             peer: Some(address(id)),
-            in_tls: false,
-            doors: &args.each(),
+            has_tls: false,
+            doors: &args.per_door(),
         };
-        let (places, mut configs) = args.check(&keys)?;
+        let (addresses, mut configs) = args.validate(&node_settings)?;
         let stop = || panic!("a client has stopped a node");
         let mover = self.has_movers.then(|| {
             let is_woken = Arc::new(AtomicBool::new(false));
             let flag = is_woken.clone();
-            (Arc::new(Exchange::new(1, move || flag.store(true, Ordering::Relaxed))), is_woken)
+            (Arc::new(MoverChannels::new(1, move || flag.store(true, Ordering::Relaxed))), is_woken)
         });
-        let exchange = mover.as_ref().map(|(exchange, _)| exchange.clone());
-        configs.etcd.exchange.clone_from(&exchange);
+        let channels = mover.as_ref().map(|(channels, _)| channels.clone());
+        configs.etcd.mover.clone_from(&channels);
         let host = Host {
-            lanes: 1,
+            edge_count: 1,
             now,
             wall_ms: || WALL_MS,
             random,
             stop,
             reload: || (),
             probe: drop,
-            read: read_file,
-            forwarded: Default::default(),
-            exchange,
+            read_file: read_file,
+            forward_budget: Default::default(),
+            mover: channels,
         };
-        let servers = Servers::open(&configs, &places, &host)?;
-        // A server hashes passwords in a thread. Here `turn` does it, at the lowest cost.
-        let passwords = Arc::new(Passwords::new(4, 1));
-        let mut doors = servers.lane(origin);
+        let servers = Servers::open(&configs, &addresses, &host)?;
+        // A real server hashes passwords on a separate thread. Here `turn` hashes them, with the lowest bcrypt cost.
+        let passwords = Arc::new(PasswordWorker::new(4, 1));
+        let mut doors = servers.new_door(origin);
         configs.etcd.has_v2 = true;
         doors.etcd = Some(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));
-        let edge = Edge::new(origin, Default::default(), Limits::default(), doors, edges.remove(0));
+        let edge = Edge::new(origin, Default::default(), ConnectionLimits::default(), doors, edges.remove(0));
         Ok(Process { core, edge, servers, passwords, requests, responses, _admin, mover })
     }
 
-    /// Runs `work` in a node's process, if it has one, and schedules a turn.
-    fn run<T>(&mut self, id: u8, work: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T) -> Option<T> {
+    /// Runs `action` in a node's process, if it has one, and schedules a turn.
+    fn with_process<T>(
+        &mut self,
+        id: u8,
+        action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T,
+    ) -> Option<T> {
         let Node { disk, process, next_turn } = &mut self.nodes[usize::from(id) - 1];
         let process = process.as_mut()?;
         disk.now = self.now;
-        *next_turn = self.now.plus(TURN).min(*next_turn);
+        *next_turn = self.now.plus(TURN_DURATION).min(*next_turn);
         let wall_ms = WALL_MS + self.now.as_millis();
-        Some(work(process, &mut VirtualPorts { disk, net: self.net.of(NodeId(id)), wall_ms }))
+        Some(action(process, &mut VirtualPorts { disk, net: self.net.for_node(NodeId(id)), wall_ms }))
     }
 
     fn turn(&mut self, id: u8) -> Result<(), String> {
         let now = self.now;
-        let due = self.run(id, |process, ports| {
-            let mut turn = process.core.stages(Some(&mut process.edge)).round(now, ports);
+        let due_at = self.with_process(id, |process, ports| {
+            let mut turn = process.core.stages(Some(&mut process.edge)).run_round(now, ports);
             let apply = &process.core.apply;
-            process.servers.see(&Seen { now, standing: apply.standing(), machine: apply.machine() });
+            process.servers.observe(&NodeState {
+                now,
+                cluster_view: apply.cluster_view(),
+                machine: apply.machine(),
+            });
             while process.passwords.has_tasks() {
-                process.passwords.work();
-                turn.again = true;
+                process.passwords.run_next_job();
+                turn.has_more_work = true;
             }
-            // The admin door trusts every request that the peer port passes on.
-            while let Some((conn, _)) = process.requests.take() {
+            // Like the real admin server, trust every request that the peer port forwards.
+            while let Some((conn, _)) = process.requests.try_recv() {
                 process.responses.send((conn, b"{}".to_vec()));
-                turn.again = true;
+                turn.has_more_work = true;
             }
-            match process.core.order.halted() {
-                Some(why) => Err(format!("node {id} has halted: {why}")),
-                None => Ok(if turn.again { now } else { turn.deadline }),
+            match process.core.order.halt_reason() {
+                Some(error) => Err(format!("node {id} has halted: {error}")),
+                None => Ok(if turn.has_more_work { now } else { turn.deadline }),
             }
         });
-        self.node(id).next_turn = due.unwrap_or(Ok(Nanos::MAX))?.max(now.plus(TURN));
+        self.node(id).next_turn = due_at.unwrap_or(Ok(Nanos::MAX))?.max(now.plus(TURN_DURATION));
         Ok(())
     }
 
-    fn happen(&mut self, event: Event) -> Option<()> {
+    fn handle_event(&mut self, event: Event) -> Option<()> {
         let now = self.now;
         match event {
             Event::Disk(id, operation) => {
-                let done = self.node(id).disk.complete(operation)?;
-                self.run(id, |process, ports| {
-                    process.core.stages(Some(&mut process.edge)).on_disk(now, done, ports)
+                let completion = self.node(id).disk.complete(operation)?;
+                self.with_process(id, |process, ports| {
+                    process.core.stages(Some(&mut process.edge)).on_disk(now, completion, ports)
                 })
             }
-            Event::Net(work) => {
-                let (id, news) = self.net.fire(work)?;
-                if id == caller(0) {
-                    return self.on_client_event(news);
+            Event::Net(task) => {
+                let (id, event) = self.net.run_task(task)?;
+                if id == caller_id(0) {
+                    return self.on_client_event(event);
                 }
-                self.run(id.0, |process, ports| {
-                    with_event(news, |mut event| {
-                        if let (NetEvent::Accepted { at, .. }, NetWork::Syn { to, .. }) = (&mut event, work) {
-                            *at = listener(to.port());
+                self.with_process(id.0, |process, ports| {
+                    with_event(event, |mut event| {
+                        if let (NetEvent::Accepted { listener, .. }, NetTask::Syn { to, .. }) =
+                            (&mut event, task)
+                        {
+                            *listener = listener_for(to.port());
                         }
                         process.core.stages(Some(&mut process.edge)).on_net(now, event, ports);
                     });
@@ -273,37 +290,37 @@ impl Simulated {
         }
     }
 
-    fn on_client_event(&mut self, news: NetNews) -> Option<()> {
-        let number = match &news {
-            NetNews::Dialled { token, .. } | NetNews::DialFailed { token, .. } => *token,
-            NetNews::Bytes { conn, .. } | NetNews::Sent { conn, .. } | NetNews::Ended { conn, .. } => {
-                *self.by_id.get(conn)?
-            }
+    fn on_client_event(&mut self, event: OwnedNetEvent) -> Option<()> {
+        let link_id = match &event {
+            OwnedNetEvent::Dialled { token, .. } | OwnedNetEvent::DialFailed { token, .. } => *token,
+            OwnedNetEvent::Bytes { conn, .. }
+            | OwnedNetEvent::Sent { conn, .. }
+            | OwnedNetEvent::Closed { conn, .. } => *self.by_id.get(conn)?,
             _ => return None,
         };
-        let link = self.links.get_mut(&number)?;
-        match news {
-            NetNews::Dialled { conn, .. } => {
+        let link = self.links.get_mut(&link_id)?;
+        match event {
+            OwnedNetEvent::Dialled { conn, .. } => {
                 link.id = Some(conn);
-                self.by_id.insert(conn, number);
+                self.by_id.insert(conn, link_id);
             }
-            NetNews::Bytes { bytes, .. } => link.buffers.input.extend(bytes),
-            NetNews::Sent { .. } => link.is_sending = false,
+            OwnedNetEvent::Bytes { bytes, .. } => link.buffers.input.extend(bytes),
+            OwnedNetEvent::Sent { .. } => link.is_sending = false,
             _ => link.buffers.is_ended = true,
         }
-        self.flush(number);
+        self.flush(link_id);
         Some(())
     }
 
     /// Sends a connection's output, and removes the connection if the client is done with it.
     fn flush(&mut self, conn: Conn) {
         let Some(Link { buffers, id, is_sending }) = self.links.get_mut(&conn) else { return };
-        let mut net = self.net.of(caller(0));
+        let mut net = self.net.for_node(caller_id(0));
         if let Some(id) = id.filter(|_| !*is_sending && !buffers.output.is_empty()) {
             *is_sending = true;
             net.send(id, std::mem::take(&mut buffers.output));
         }
-        if buffers.closed.is_some() && (buffers.is_ended || id.is_some() && buffers.output.is_empty()) {
+        if buffers.closed_at.is_some() && (buffers.is_ended || id.is_some() && buffers.output.is_empty()) {
             if let Some(id) = *id {
                 net.close(id);
                 self.by_id.remove(&id);
@@ -313,65 +330,65 @@ impl Simulated {
     }
 
     /// Schedules the new requests to the network and the disks.
-    fn gather(&mut self) {
-        let net = self.net.outbox.drain(..).map(|(due, work)| (due, Event::Net(work)));
+    fn schedule_io(&mut self) {
+        let net = self.net.outbox.drain(..).map(|(due_at, task)| (due_at, Event::Net(task)));
         let disks = (1..).zip(&mut self.nodes).flat_map(|(id, node)| {
-            node.disk.outbox.drain(..).map(move |(due, operation)| (due, Event::Disk(id, operation)))
+            node.disk.outbox.drain(..).map(move |(due_at, operation)| (due_at, Event::Disk(id, operation)))
         });
-        for (due, event) in net.chain(disks) {
+        for (due_at, event) in net.chain(disks) {
             self.serial += 1;
-            self.events.insert((due, self.serial), event);
+            self.events.insert((due_at, self.serial), event);
         }
     }
 }
 
-/// What the simulation of a move needs beyond a client's view.
-impl Simulated {
+/// Access to the nodes' internals, for simulating a move.
+impl SimCluster {
     fn process(&self, id: u8) -> Option<&Process> {
         self.nodes[usize::from(id) - 1].process.as_ref()
     }
 
-    fn applies(&self) -> impl Iterator<Item = &Apply> {
-        (1..=FOUNDERS).filter_map(|id| Some(&self.process(id)?.core.apply))
+    fn apply_stages(&self) -> impl Iterator<Item = &Apply> {
+        (1..=INITIAL_NODES).filter_map(|id| Some(&self.process(id)?.core.apply))
     }
 
     /// The states of the running nodes.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
-        self.applies().map(Apply::machine)
+        self.apply_stages().map(Apply::machine)
     }
 
-    /// The state of the node that has applied most.
-    pub fn newest(&self) -> &Machine {
+    /// The state of the node with the highest applied index.
+    pub fn newest_state(&self) -> &Machine {
         let progress = |apply: &&Apply| (apply.applied(), apply.machine().kv().revision());
-        self.applies().max_by_key(progress).expect("a node runs").machine()
+        self.apply_stages().max_by_key(progress).expect("a node runs").machine()
     }
 
     pub fn leader(&self) -> Option<u8> {
-        self.applies().map(Apply::standing).max_by_key(|standing| standing.epoch)?.leader.map(|id| id.0)
+        self.apply_stages().map(Apply::cluster_view).max_by_key(|view| view.epoch)?.leader.map(|id| id.0)
     }
 
     /// Cuts or restores a node's links to its peers.
     pub fn isolate(&mut self, id: u8, is_cut: bool) {
-        for other in (1..=FOUNDERS).filter(|other| *other != id) {
+        for other in (1..=INITIAL_NODES).filter(|other| *other != id) {
             self.net.set_cut(NodeId(id), NodeId(other), is_cut);
             self.net.set_cut(NodeId(other), NodeId(id), is_cut);
         }
     }
 
-    pub fn back_up(&self) -> Vec<disk::Copy> {
-        self.nodes.iter().map(|node| node.disk.copy()).collect()
+    pub fn back_up(&self) -> Vec<disk::DiskImage> {
+        self.nodes.iter().map(|node| node.disk.capture_image()).collect()
     }
 
     /// Stops all nodes, and starts them with the disks of the backup.
-    pub fn restore(&mut self, backup: Vec<disk::Copy>) -> Result<(), String> {
+    pub fn restore(&mut self, backup: Vec<disk::DiskImage>) -> Result<(), String> {
         for (id, copy) in (1..).zip(backup) {
             self.kill(id);
-            self.node(id).disk.put_back(copy);
+            self.node(id).disk.restore(copy);
         }
-        (1..=FOUNDERS).try_for_each(|id| self.start(id))
+        (1..=INITIAL_NODES).try_for_each(|id| self.start(id))
     }
 
-    pub fn exchange(&self, id: u8) -> Option<Arc<Exchange>> {
+    pub fn mover_channels(&self, id: u8) -> Option<Arc<MoverChannels>> {
         Some(self.process(id)?.mover.as_ref()?.0.clone())
     }
 
@@ -381,15 +398,15 @@ impl Simulated {
         mover.is_some_and(|(_, is_woken)| is_woken.swap(false, Ordering::Relaxed))
     }
 
-    /// Schedules a turn of the node if its mover has sent it something.
-    pub fn deliver_mail(&mut self, id: u8) {
-        if self.exchange(id).is_some_and(|exchange| exchange.has_mail(0)) {
-            self.run(id, |process, _| process.core.last_turns = Default::default());
+    /// Schedules a turn of the node if messages from its mover are waiting.
+    pub fn deliver_mover_messages(&mut self, id: u8) {
+        if self.mover_channels(id).is_some_and(|channels| channels.has_messages(0)) {
+            self.with_process(id, |process, _| process.core.last_turns = Default::default());
         }
     }
 }
 
-impl Cluster for Simulated {
+impl Cluster for SimCluster {
     fn is_simulated(&self) -> bool {
         true
     }
@@ -398,28 +415,30 @@ impl Cluster for Simulated {
         Duration::from_nanos(self.now.0)
     }
 
-    fn wait(&mut self, span: Duration) -> Result<(), String> {
-        let end = self.now.plus(Nanos(span.as_nanos() as u64));
+    fn wait(&mut self, duration: Duration) -> Result<(), String> {
+        let end = self.now.plus(Nanos(duration.as_nanos() as u64));
         loop {
-            self.gather();
-            let (turn, id) =
+            self.schedule_io();
+            let (next_turn, id) =
                 self.nodes.iter().map(|node| node.next_turn).zip(1..).min().expect("there are nodes");
-            let event = self.events.first_key_value().map_or(Nanos::MAX, |((due, _), _)| *due);
-            self.now = self.now.max(turn.min(event).min(end));
+            let event = self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
+            self.now = self.now.max(next_turn.min(event).min(end));
             self.net.now = self.now;
-            if turn.min(event) > end {
+            if next_turn.min(event) > end {
                 return Ok(());
-            } else if turn < event {
+            } else if next_turn < event {
                 self.turn(id)?;
             } else if let Some((_, event)) = self.events.pop_first() {
-                self.happen(event);
+                self.handle_event(event);
             }
         }
     }
 
     fn connect(&mut self, node: u8, port: Port) -> Conn {
         self.serial += 1;
-        self.net.of(caller(0)).dial(self.serial, SocketAddr::new(address(NodeId(node)).ip(), port as u16));
+        self.net
+            .for_node(caller_id(0))
+            .dial(self.serial, SocketAddr::new(address(NodeId(node)).ip(), port as u16));
         self.links.insert(self.serial, Link::default());
         self.serial
     }
@@ -430,17 +449,17 @@ impl Cluster for Simulated {
     }
 
     fn receive(&mut self, conn: Conn) -> Option<Vec<u8>> {
-        self.links.get_mut(&conn)?.buffers.take()
+        self.links.get_mut(&conn)?.buffers.take_input()
     }
 
     fn close(&mut self, conn: Conn) {
         let now = self.now();
-        self.links.entry(conn).and_modify(|link| link.buffers.closed = Some(now));
+        self.links.entry(conn).and_modify(|link| link.buffers.closed_at = Some(now));
         self.flush(conn);
     }
 
     fn kill(&mut self, id: u8) {
-        self.gather();
+        self.schedule_io();
         self.events.retain(|_, event| !matches!(event, Event::Disk(node, _) if *node == id));
         self.net.stop(NodeId(id), false);
         let node = self.node(id);
@@ -449,15 +468,15 @@ impl Cluster for Simulated {
     }
 
     fn start(&mut self, id: u8) -> Result<(), String> {
-        let process = self.open(NodeId(id)).map_err(|why| format!("node {id} does not start: {why}"))?;
+        let process = self.open(NodeId(id)).map_err(|error| format!("node {id} does not start: {error}"))?;
         self.net.start(NodeId(id));
         let node = self.node(id);
         (node.process, node.next_turn) = (Some(process), Nanos(0));
         Ok(())
     }
 
-    fn key(&self, node: u8) -> Result<Arc<DirKey>, String> {
-        Ok(Arc::new(DirKey::from_seed(&[node; DirKey::SEED])))
+    fn dir_key(&self, node: u8) -> Result<Arc<DirKey>, String> {
+        Ok(Arc::new(DirKey::from_seed(&[node; DirKey::SEED_LEN])))
     }
 
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>, String> {
@@ -467,9 +486,11 @@ impl Cluster for Simulated {
                 let apply = &mut self.node(*id).process.as_mut()?.core.apply;
                 Some((apply.applied(), apply.digest()?))
             };
-            let all: Option<Vec<_>> = nodes.iter().map(digest).collect();
-            if let Some(all) = all.filter(|all| all.iter().all(|(index, _)| *index == all[0].0)) {
-                return Ok(all.into_iter().map(|(_, digest)| digest).collect());
+            let digests: Option<Vec<_>> = nodes.iter().map(digest).collect();
+            if let Some(digests) =
+                digests.filter(|digests| digests.iter().all(|(index, _)| *index == digests[0].0))
+            {
+                return Ok(digests.into_iter().map(|(_, digest)| digest).collect());
             }
         }
         Err("the members have not reached the same log index within 20 s".into())

@@ -12,12 +12,12 @@ use super::execution::Cost;
 use super::finding::Finding;
 use super::program::Step;
 
-/// The kernel ends a child after this many seconds of CPU time.
+/// The kernel kills a child after this many seconds of CPU time.
 const SECONDS_MAX: u64 = 5;
 
 #[derive(Serialize, Deserialize)]
 pub enum Report {
-    /// A step is about to reach the node: its name, and the beginning of its first request.
+    /// A step is about to run. The strings are its name and the beginning of its first request.
     Begun(Step, String, String),
     Ended(Cost),
     Found(Finding),
@@ -53,7 +53,10 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
         drop(reader);
         let reporter: &Reporter = Box::leak(Box::new(Reporter(writer)));
         std::panic::set_hook(Box::new(move |panic| {
-            let place = panic.location().map(|at| format!("{}:{}", at.file(), at.line())).unwrap_or_default();
+            let place = panic
+                .location()
+                .map(|location| format!("{}:{}", location.file(), location.line()))
+                .unwrap_or_default();
             let message = panic.payload_as_str().unwrap_or_default().chars().take(200).collect();
             reporter.send(&Report::Found(Finding::Panic { place, message }));
             exit();

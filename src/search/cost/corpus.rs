@@ -8,22 +8,23 @@ use quorate_harness::{Event, Protocol};
 
 use super::recording::Recording;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cost/corpus");
+const CORPUS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cost/corpus");
 
 pub fn files() -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(FOLDER).expect("the search runs where its source tree is");
+    let entries = std::fs::read_dir(CORPUS_DIR).expect("the search runs where its source tree is");
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
     files
 }
 
 pub fn read(path: &Path) -> Result<Recording, String> {
-    let file = std::fs::read(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
+    let file = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     Recording::decode(&file)
         .ok_or_else(|| format!("{} is not a recording; use a file that --keep wrote", path.display()))
 }
 
-/// The corpus for real sockets: the name of a listener and all bytes of one connection. Consul's requests carry the given token.
+/// Converts the corpus for replay on real sockets. Each item holds a listener name and all bytes of one connection. Consul
+/// requests carry the given token.
 pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
     let mut streams = Vec::new();
     for path in files() {
@@ -34,12 +35,12 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
                     drop(connections.insert(slot, (protocol, Vec::new())))
                 }
                 Event::Bytes { slot, bytes } => {
-                    connections.entry(slot).and_modify(|(_, all)| all.extend(bytes));
+                    connections.entry(slot).and_modify(|(_, stream)| stream.extend(bytes));
                 }
                 _ => {}
             }
         }
-        // A few of a recording's connections are enough: the others repeat them.
+        // Take only a few connections per recording, because the others are repetitions.
         for (protocol, mut bytes) in connections.into_values().filter(|(_, bytes)| !bytes.is_empty()).take(8)
         {
             if protocol == Protocol::Consul {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_base::{Rng, work};
 use quorate_calls::RandomClient;
-use quorate_harness::fixture::{CATALOG, MEMORY, consul_put};
+use quorate_harness::fixture::{CATALOG_REQUESTS, MEMORY_BYTES, consul_put};
 use quorate_harness::{Event, Node, Protocol, Turn, cpu_time};
 use serde::{Deserialize, Serialize};
 
@@ -16,40 +16,40 @@ use super::finding::{Rule, needs_permission};
 use super::program::{Call, Step};
 use super::recording;
 
-/// The new connections of one step: the default limit for one address.
+/// The maximum number of new connections per step. Equals the server's default limit per address.
 const CONNECTIONS_MAX: usize = 1000;
-/// The node runs whenever this many bytes wait.
+/// The node runs whenever this many request bytes are queued.
 const QUEUE_BYTES: usize = 2 << 20;
 /// An execution ends after this much time. Each byte that the node has allocated extends it by `NANOS_PER_BYTE_HELD`.
-pub const BUDGET: Duration = Duration::from_millis(300);
+pub const TIME_BUDGET: Duration = Duration::from_millis(300);
 const NANOS_PER_BYTE_HELD: u64 = 8;
 /// An execution also ends when it has logged this much, because this node cannot move its state to disk.
-const STATE_MAX: usize = MEMORY / 8;
+const STATE_MAX: usize = MEMORY_BYTES / 8;
 
-/// How an execution judges its turns.
+/// How an execution measures its turns, and the time limit per turn.
 #[derive(Clone, Copy)]
 pub struct Meter {
     pub limit: Duration,
     /// Whether costs come from counted work instead of CPU time, which makes the search deterministic.
     pub is_repeatable: bool,
     /// An execution ends at a step that takes longer. The bytes that the step sends and allocates extend this time.
-    pub step_time: Option<Duration>,
+    pub step_timeout: Option<Duration>,
 }
 
 impl Meter {
     fn is_overdue(self, cost: &Cost) -> bool {
         let extension = Duration::from_nanos((cost.growth() + 8 * cost.sent) as u64 * NANOS_PER_BYTE_HELD);
-        self.step_time.is_some_and(|time| cost.total > time + extension)
+        self.step_timeout.is_some_and(|timeout| cost.total > timeout + extension)
     }
 
     fn time(self, turn: &Turn) -> Duration {
-        if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL) * 10 } else { turn.cpu }
+        if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL_COST) * 10 } else { turn.cpu }
     }
 }
 
 /// The time that an amount of work should take in an optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
-    Duration::from_nanos((amount * 500_000 / work::TURN) as u64)
+    Duration::from_nanos((amount * 500_000 / work::TURN_BUDGET) as u64)
 }
 
 /// The measurements of one step.
@@ -59,11 +59,11 @@ pub struct Cost {
     /// The longest turn and the sum of all turns, according to the meter.
     pub longest: Duration,
     pub total: Duration,
-    /// The most CPU time of one turn, and a description of that turn.
+    /// The highest CPU time of any turn, and a description of that turn.
     pub slowest: (Duration, String),
-    /// Also includes the time for generating the requests.
+    /// `total` plus the time spent generating the requests.
     pub spent: Duration,
-    /// The time of the apply stage for writes that left the size of the state unchanged.
+    /// The time that the apply stage spent on writes that left the size of the state unchanged.
     pub wasted: Duration,
     pub work: usize,
     pub requests: usize,
@@ -71,12 +71,12 @@ pub struct Cost {
     pub sent: usize,
     pub received: usize,
     pub logged: usize,
-    /// The bytes that the node had allocated before the step, and at most during it.
+    /// The bytes that the node had allocated before the step. `peak` is the maximum during the step.
     pub allocated: usize,
     pub peak: usize,
     /// The bytes that the step has allocated and not freed.
     pub retained: usize,
-    /// The bytes of state before the step, and the records that the step added.
+    /// The size of the state before the step, in bytes. `added` counts the records that the step added.
     pub stored: u64,
     pub added: u64,
     /// The requests that got no response although their connection is still open.
@@ -102,23 +102,23 @@ impl fmt::Display for Cost {
 
 pub struct Execution<'a> {
     node: &'a mut Node,
-    is_guarded: bool,
+    has_auth: bool,
     meter: Meter,
     reporter: &'a Reporter,
     recording: Option<&'a File>,
     /// The time of all turns, and of generating the requests.
-    pub spent: Duration,
-    /// The rule that the last step has broken.
-    pub broken: Option<Rule>,
+    pub elapsed: Duration,
+    /// The rule that the last step violated.
+    pub violated_rule: Option<Rule>,
     has_ended: bool,
     /// The cost of the current step, and its slowest turn.
     cost: Cost,
     slowest: Turn,
     /// The bytes that earlier steps have logged.
-    logged: usize,
-    /// The connection that the next call uses, by protocol and by whether a stranger calls.
+    logged_bytes: usize,
+    /// The connection that the next call uses, by protocol and by whether the client is anonymous.
     clients: BTreeMap<(Protocol, bool), (u32, Box<dyn RandomClient>)>,
-    slots: u32,
+    next_slot: u32,
     /// The first and the latest id that Consul has returned for a new object.
     ids: Vec<Vec<u8>>,
 }
@@ -126,34 +126,35 @@ pub struct Execution<'a> {
 impl<'a> Execution<'a> {
     pub fn new(
         node: &'a mut Node,
-        is_guarded: bool,
+        has_auth: bool,
         meter: Meter,
         reporter: &'a Reporter,
         recording: Option<&'a File>,
     ) -> Self {
-        let (spent, broken, has_ended, cost, slowest, logged, clients, slots, ids) = Default::default();
+        let (elapsed, violated_rule, has_ended, cost, slowest, logged_bytes, clients, next_slot, ids) =
+            Default::default();
         Execution {
             node,
-            is_guarded,
+            has_auth,
             meter,
             reporter,
             recording,
-            spent,
-            broken,
+            elapsed,
+            violated_rule,
             has_ended,
             cost,
             slowest,
-            logged,
+            logged_bytes,
             clients,
-            slots,
+            next_slot,
             ids,
         }
     }
 
     pub fn fill_catalog(&mut self) {
         let (slot, _) = self.connect(Protocol::Consul, false);
-        self.send(slot, CATALOG.map(|(path, body)| consul_put(path, body)).concat());
-        self.note_id(slot);
+        self.send(slot, CATALOG_REQUESTS.map(|(path, body)| consul_put(path, body)).concat());
+        self.record_id(slot);
     }
 
     /// The ids of existing objects.
@@ -166,10 +167,10 @@ impl<'a> Execution<'a> {
     }
 
     pub fn step(&mut self, step: &Step) -> Cost {
-        let (records, stored) = self.node.stored();
+        let (records, stored) = self.node.state_size();
         self.cost = Cost { stored, allocated: self.node.allocated(), ..Cost::default() };
         self.slowest = Turn::default();
-        let spent = self.spent;
+        let elapsed_before = self.elapsed;
         match step {
             Step::Call(call) => self.call(step, call),
             Step::Wait { millis } => {
@@ -178,27 +179,28 @@ impl<'a> Execution<'a> {
             }
             Step::Close => {
                 self.begin(step, "close".into(), &[]);
-                let open: Vec<u32> = (0..self.slots).filter(|slot| self.node.is_open(*slot)).collect();
+                let open: Vec<u32> = (0..self.next_slot).filter(|slot| self.node.is_open(*slot)).collect();
                 open.into_iter().for_each(|slot| self.play(Event::Close { slot }));
                 self.play(Event::Run { millis: 0 });
             }
         }
         self.node.output.clear();
         let mut cost = std::mem::take(&mut self.cost);
-        cost.spent = self.spent - spent;
-        if self.node.has_backlog() || self.node.stored() != (records, stored) {
+        cost.spent = self.elapsed - elapsed_before;
+        if self.node.has_backlog() || self.node.state_size() != (records, stored) {
             cost.wasted = Duration::ZERO;
         }
         cost.retained = self.node.allocated().saturating_sub(cost.allocated);
-        cost.added = self.node.stored().0.saturating_sub(records);
+        cost.added = self.node.state_size().0.saturating_sub(records);
         cost.slowest = (self.slowest.cpu, self.slowest.to_string());
-        // Counted work only guides a repeatable search. The parent judges the turns by their CPU time.
-        let applies =
+        // In a repeatable search, counted work only guides the search. The parent process checks the turns' CPU time.
+        let is_applicable =
             |rule| !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission);
-        self.broken =
-            Rule::ALL.into_iter().find(|rule| applies(*rule) && rule.load(&cost, self.meter.limit) > 1.0);
-        self.has_ended |= self.broken.is_some();
-        self.logged += cost.logged;
+        self.violated_rule = Rule::ALL
+            .into_iter()
+            .find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.limit) > 1.0);
+        self.has_ended |= self.violated_rule.is_some();
+        self.logged_bytes += cost.logged;
         self.reporter.send(&Report::Ended(cost.clone()));
         cost
     }
@@ -214,42 +216,48 @@ impl<'a> Execution<'a> {
     }
 
     fn call(&mut self, step: &Step, call: &Call) {
-        let Call { protocol, is_stranger, .. } = *call;
-        let words = call.words(self.ids(protocol));
-        let known =
-            self.clients.remove(&(protocol, is_stranger)).filter(|(slot, _)| self.node.is_open(*slot));
-        let (mut slot, mut client) = known.unwrap_or_else(|| self.connect(protocol, is_stranger));
-        let (mut events, mut pipelined, mut queued) = (Vec::new(), Vec::new(), 0);
-        let times = if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times };
-        let text_bytes: usize = words.texts.iter().map(Vec::len).sum();
-        let mut greetings = self.cost.received;
-        for nth in 0..times {
+        let Call { protocol, is_stranger: is_anonymous, .. } = *call;
+        let dict = call.dictionary(self.ids(protocol));
+        let existing =
+            self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
+        let (mut slot, mut client) = existing.unwrap_or_else(|| self.connect(protocol, is_anonymous));
+        let (mut events, mut pipelined, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
+        let repetitions = if call.is_spread { call.times.min(CONNECTIONS_MAX) } else { call.times };
+        let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
+        let mut handshake_bytes = self.cost.received;
+        for index in 0..repetitions {
             if call.is_spread && protocol != Protocol::Dns {
-                let before = self.cost.received;
-                (slot, client) = self.connect(protocol, is_stranger);
-                greetings += self.cost.received - before;
+                let received_before = self.cost.received;
+                (slot, client) = self.connect(protocol, is_anonymous);
+                handshake_bytes += self.cost.received - received_before;
             }
             let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
-            let name =
-                client.call(&mut Rng::new(call.seed), &words.advanced(nth * words.width.max(1)), &mut bytes);
+            let name = client.write_call(
+                &mut Rng::new(call.seed),
+                &dict.advanced(index * dict.width.max(1)),
+                &mut bytes,
+            );
             // Only HTTP/2 can leave several requests on one connection unfinished.
-            if call.is_unfinished && protocol != Protocol::Etcd && (call.is_spread || nth + 1 == times) {
+            if call.is_unfinished
+                && protocol != Protocol::Etcd
+                && (call.is_spread || index + 1 == repetitions)
+            {
                 bytes.pop();
             }
-            if nth == 0 {
+            if index == 0 {
                 self.cost.lacks_permission =
-                    self.is_guarded && is_stranger && needs_permission(protocol, &name);
+                    self.has_auth && is_anonymous && needs_permission(protocol, &name);
                 self.begin(step, name, &bytes);
             }
-            if call.is_stalled && (nth == 0 || call.is_spread) {
+            if call.is_stalled && (index == 0 || call.is_spread) {
                 events.push(Event::Stall { slot });
             }
             self.cost.requests += 1;
             self.cost.sent += bytes.len();
-            queued += bytes.len();
-            self.spent += match self.meter.is_repeatable {
+            queued_bytes += bytes.len();
+            self.elapsed += match self.meter.is_repeatable {
                 true => {
-                    Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * words.width.max(1)) as u64)
+                    Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64)
                 }
                 false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
             };
@@ -258,12 +266,12 @@ impl<'a> Execution<'a> {
                 (true, Protocol::Dns) => events.push(Event::Datagram(bytes.split_off(2))),
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
-            // Half of the budget stays for the node.
-            let is_last = nth + 1 == times || self.spent > budget(self.cost.peak) - BUDGET / 2;
-            if is_last || queued >= QUEUE_BYTES {
+            // Reserve half of the budget for the node.
+            let is_last = index + 1 == repetitions || self.elapsed > budget(self.cost.peak) - TIME_BUDGET / 2;
+            if is_last || queued_bytes >= QUEUE_BYTES {
                 events.drain(..).for_each(|event| self.play(event));
                 self.send(slot, std::mem::take(&mut pipelined));
-                queued = 0;
+                queued_bytes = 0;
             }
             if is_last || self.has_ended || !self.node.is_open(slot) {
                 break;
@@ -273,35 +281,35 @@ impl<'a> Execution<'a> {
         let is_blocked =
             matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
         if self.node.is_open(slot) && (call.is_spread || !is_blocked) {
-            self.cost.pending = self.cost.requests.saturating_sub(self.cost.received - greetings);
+            self.cost.pending = self.cost.requests.saturating_sub(self.cost.received - handshake_bytes);
         }
-        self.note_id(slot);
+        self.record_id(slot);
         if !is_blocked {
-            self.clients.insert((protocol, is_stranger), (slot, client));
+            self.clients.insert((protocol, is_anonymous), (slot, client));
         }
     }
 
     /// Opens a connection and completes the protocol's handshake.
-    fn connect(&mut self, protocol: Protocol, is_stranger: bool) -> (u32, Box<dyn RandomClient>) {
-        let (slot, mut client) = (self.slots, protocol.client(is_stranger));
-        self.slots += 1;
-        self.play(Event::Connect { slot, protocol, is_stranger });
+    fn connect(&mut self, protocol: Protocol, is_anonymous: bool) -> (u32, Box<dyn RandomClient>) {
+        let (slot, mut client) = (self.next_slot, protocol.client(is_anonymous));
+        self.next_slot += 1;
+        self.play(Event::Connect { slot, protocol, is_anonymous });
         let mut out = client.connect(&mut Rng::new(0));
         loop {
             self.send(slot, std::mem::take(&mut out));
             let response = self.node.output.remove(&slot).unwrap_or_default();
             // If the handshake fails, the node ignores the calls that follow.
-            let _ = client.hear(&response, &mut out, &mut Vec::new());
+            let _ = client.receive(&response, &mut out, &mut Vec::new());
             if out.is_empty() {
                 return (slot, client);
             }
         }
     }
 
-    fn note_id(&mut self, slot: u32) {
-        const START: &[u8] = b"\n{\"ID\":\"";
+    fn record_id(&mut self, slot: u32) {
+        const ID_PREFIX: &[u8] = b"\n{\"ID\":\"";
         let output = self.node.output.get(&slot).map_or(&[][..], |output| &output[..output.len().min(1024)]);
-        if let Some(id) = output.windows(START.len() + 36).find_map(|text| text.strip_prefix(START)) {
+        if let Some(id) = output.windows(ID_PREFIX.len() + 36).find_map(|text| text.strip_prefix(ID_PREFIX)) {
             self.ids.truncate(1);
             self.ids.resize(2, id.into());
         }
@@ -316,7 +324,7 @@ impl<'a> Execution<'a> {
     }
 
     fn play(&mut self, event: Event) {
-        let Execution { node, meter, spent, has_ended, cost, slowest, .. } = self;
+        let Execution { node, meter, elapsed, has_ended, cost, slowest, .. } = self;
         if *has_ended {
             return;
         }
@@ -324,32 +332,33 @@ impl<'a> Execution<'a> {
         if let Some(file) = self.recording {
             recording::write_event(file, &event).expect("cannot write a temporary file");
         }
-        let (received, logged) = (node.sent_bytes(), node.logged_bytes());
+        let (received, logged_bytes) = (node.sent_bytes(), node.logged_bytes());
         node.play(event, |turn| {
             let time = meter.time(&turn);
-            *spent += time;
+            *elapsed += time;
             cost.total += time;
             if turn.has_backlog && turn.stage == "apply" {
                 cost.wasted += time;
             }
-            // A single write may finish, so that its effect is known.
-            let grace = if cost.requests == 1 { cost.wasted.min(3 * BUDGET) * 2 } else { Duration::ZERO };
+            // Give a single write extra time to finish, so that its effect is known.
+            let grace =
+                if cost.requests == 1 { cost.wasted.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
             cost.work += turn.work;
             cost.longest = cost.longest.max(time);
             cost.peak = cost.peak.max(turn.peak);
             *slowest = std::cmp::max_by_key(*slowest, turn, |turn| turn.cpu);
-            *has_ended = *spent > budget(cost.peak) + grace
-                || turn.peak > MEMORY
+            *has_ended = *elapsed > budget(cost.peak) + grace
+                || turn.peak > MEMORY_BYTES
                 || meter.is_overdue(cost)
                 || !meter.is_repeatable && time > meter.limit;
             !*has_ended
         });
         cost.received += node.sent_bytes() - received;
-        cost.logged += node.logged_bytes() - logged;
-        *has_ended |= self.logged + cost.logged > STATE_MAX;
+        cost.logged += node.logged_bytes() - logged_bytes;
+        *has_ended |= self.logged_bytes + cost.logged > STATE_MAX;
     }
 }
 
 fn budget(peak: usize) -> Duration {
-    BUDGET + Duration::from_nanos(peak as u64 * NANOS_PER_BYTE_HELD)
+    TIME_BUDGET + Duration::from_nanos(peak as u64 * NANOS_PER_BYTE_HELD)
 }

@@ -1,26 +1,28 @@
-//! The rules that a step must not break.
+//! The rules that a step must not violate.
 
 use std::fmt;
 use std::time::Duration;
 
 use quorate_harness::Protocol;
-use quorate_harness::fixture::{CLIENT_BYTES, MEMORY};
+use quorate_harness::fixture::{CLIENT_BYTES, MEMORY_BYTES};
 use serde::{Deserialize, Serialize};
 
 use super::execution::Cost;
 
-/// The bytes that the log may grow during a step without permission. The node also writes on its own.
+/// The maximum log growth, in bytes, during a step that lacks permission. It is not zero because the node also writes on its own.
 const LOGGED_MAX: usize = 256 << 10;
-/// The CPU time for rejecting one request, and for each byte of it or of the response.
-const PER_REQUEST: Duration = Duration::from_micros(250);
-const PER_BYTE: Duration = Duration::from_nanos(250);
+/// The CPU time allowed for rejecting one request. `TIME_PER_BYTE` is added for each byte of the request and the response.
+const TIME_PER_REQUEST: Duration = Duration::from_micros(250);
+const TIME_PER_BYTE: Duration = Duration::from_nanos(250);
 
 /// Calls whose names contain one of these need no permission: logins, and etcd's API version 2.
-const OPEN_CALLS: [&str; 4] = ["Auth/Authenticate", "auth/authenticate", "acl/login", " /v2/"];
+const PUBLIC_CALLS: [&str; 4] = ["Auth/Authenticate", "auth/authenticate", "acl/login", " /v2/"];
 
-/// Whether a guarded node should reject this call from a stranger. ZooKeeper lets every client open a session and write.
+/// Whether a node with access control should deny this call to an anonymous client. ZooKeeper lets every client open a session
+/// and write.
 pub fn needs_permission(protocol: Protocol, name: &str) -> bool {
-    !matches!(protocol, Protocol::Zk | Protocol::Http2) && !OPEN_CALLS.iter().any(|open| name.contains(open))
+    !matches!(protocol, Protocol::Zk | Protocol::Http2)
+        && !PUBLIC_CALLS.iter().any(|public_call| name.contains(public_call))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,22 +44,22 @@ impl Rule {
         Rule::LogWithoutPermission,
     ];
 
-    /// The share of this rule's limit that a step has used. `limit` is the limit of one turn.
-    pub fn load(self, cost: &Cost, limit: Duration) -> f64 {
+    /// The fraction of this rule's limit that a step has used. `limit` is the time limit of one turn.
+    pub fn utilization(self, cost: &Cost, limit: Duration) -> f64 {
         match self {
             Rule::Memory if cost.requests == 1 => {
-                (cost.peak as f64 / MEMORY as f64).max(cost.growth() as f64 / CLIENT_BYTES as f64)
+                (cost.peak as f64 / MEMORY_BYTES as f64).max(cost.growth() as f64 / CLIENT_BYTES as f64)
             }
-            Rule::Memory => cost.peak as f64 / MEMORY as f64,
+            Rule::Memory => cost.peak as f64 / MEMORY_BYTES as f64,
             Rule::Turn => cost.longest.div_duration_f64(limit),
             Rule::WastedWrite => {
-                let excess = cost.wasted.saturating_sub(PER_BYTE * cost.sent as u32);
+                let excess = cost.wasted.saturating_sub(TIME_PER_BYTE * cost.sent as u32);
                 excess.checked_div(cost.requests as u32).unwrap_or_default().div_duration_f64(limit)
             }
             _ if !cost.lacks_permission => 0.0,
             Rule::WorkWithoutPermission => {
-                let allowed =
-                    PER_REQUEST * cost.requests as u32 + PER_BYTE * (cost.sent + cost.received) as u32;
+                let allowed = TIME_PER_REQUEST * cost.requests as u32
+                    + TIME_PER_BYTE * (cost.sent + cost.received) as u32;
                 cost.total.saturating_sub(allowed).div_duration_f64(limit)
             }
             Rule::LogWithoutPermission => cost.logged as f64 / LOGGED_MAX as f64,
@@ -71,7 +73,7 @@ pub enum Finding {
         place: String,
         message: String,
     },
-    /// A signal ended the process: it has exhausted its stack, its memory or its CPU time.
+    /// A signal killed the process, because it exhausted its stack, memory or CPU time.
     Killed(String),
     Exceeded(Rule),
 }

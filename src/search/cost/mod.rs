@@ -1,4 +1,4 @@
-//! The cost search: looks for inputs that stop a node, or take too much time or memory. `../README.md` describes it.
+//! The cost search looks for inputs that crash a node or take too much time or memory. See `../README.md`.
 
 mod child;
 pub mod corpus;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quorate_base::planted::Bug;
 use quorate_harness::Protocol;
-use quorate_harness::fixture::MEMORY;
+use quorate_harness::fixture::MEMORY_BYTES;
 
 use search::Search;
 
@@ -29,7 +29,7 @@ pub struct Args {
     /// How long to search, in seconds of CPU time
     #[arg(long, default_value_t = 60)]
     secs: u64,
-    /// Run this many programs instead, guided by counted work and not by time: every run tries the same inputs
+    /// Run this many programs instead, guided by counted work rather than time, so that every run tries the same inputs
     #[arg(long)]
     executions: Option<u64>,
     #[arg(long, default_value_t = 1)]
@@ -44,8 +44,8 @@ pub struct Args {
     #[arg(long, default_value_t = 4 << 20)]
     size_max: usize,
     /// Plant this bug, and succeed only if it is found
-    #[arg(long, value_parser = Planted::parse)]
-    bug: Option<Planted>,
+    #[arg(long, value_parser = PlantedDefect::parse)]
+    bug: Option<PlantedDefect>,
     /// Report only findings whose call and rule match this pattern. It does not guide the search
     #[arg(long)]
     only: Option<regex::Regex>,
@@ -65,24 +65,24 @@ impl Args {
 
 /// A bug of `base/planted.rs`, or a defect that `tests/planted` has put into a copy of the sources.
 #[derive(Clone)]
-pub enum Planted {
+pub enum PlantedDefect {
     Bug(Bug),
-    Edit(String),
+    SourceEdit(String),
 }
 
-impl Planted {
-    fn parse(name: &str) -> Result<Planted, &'static str> {
+impl PlantedDefect {
+    fn parse(name: &str) -> Result<PlantedDefect, &'static str> {
         match Path::new(env!("CARGO_MANIFEST_DIR")).join("../../planted").join(name).is_file() {
-            true => Ok(Planted::Edit(name.into())),
-            false => crate::parse_bug(name).map(Planted::Bug),
+            true => Ok(PlantedDefect::SourceEdit(name.into())),
+            false => crate::parse_bug(name).map(PlantedDefect::Bug),
         }
     }
 
     fn enable(&self) {
         match self {
-            Planted::Bug(bug) => quorate_base::planted::choose(Some(*bug)),
+            PlantedDefect::Bug(bug) => quorate_base::planted::choose(Some(*bug)),
             // SAFETY: only one thread of the cost search runs at a time.
-            Planted::Edit(name) => unsafe { std::env::set_var("QUORATE_PLANTED", name) },
+            PlantedDefect::SourceEdit(name) => unsafe { std::env::set_var("QUORATE_PLANTED", name) },
         }
     }
 }
@@ -104,14 +104,14 @@ pub fn run(args: &Args) -> Result<(), String> {
 
 /// Returns the number of recordings with a turn that takes too much time or memory.
 fn replay(args: &Args) -> Result<usize, String> {
-    // Only the corpus is cut short.
+    // Replay the given recordings completely. Corpus recordings stop at a work limit.
     let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
         let turns = corpus::read(&path)?.turns(args.bug.as_ref(), count, args.limit());
         let longest = turns.iter().max_by_key(|turn| turn.cpu).copied().unwrap_or_default();
         let peak = turns.iter().map(|turn| turn.peak).max().unwrap_or(0);
         let total: Duration = turns.iter().map(|turn| turn.cpu).sum();
-        let has_failed = longest.cpu > args.limit() || peak > MEMORY;
+        let has_failed = longest.cpu > args.limit() || peak > MEMORY_BYTES;
         let (verdict, name) =
             (if has_failed { "FAIL" } else { "ok  " }, path.file_stem().unwrap_or_default().display());
         println!("{verdict} {name}: {longest}; {total:.0?} in all, peak of {} MiB", peak >> 20);

@@ -1,5 +1,5 @@
-//! The best programs so far: one for each goal, call and shape of call. Keeping them apart stops one expensive call from taking
-//! over the search.
+//! The best programs so far (the elites), one for each goal, call and shape of call. Separate elites prevent one expensive call
+//! from dominating the search.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,21 +7,21 @@ use std::time::Duration;
 use quorate_base::Rng;
 
 use super::execution::{Cost, nominal_time};
-use super::program::{FEW, Program, Start, Step};
+use super::program::{FEW_REPETITIONS, InitialState, Program, Step};
 
 /// A score must improve by this factor, which is more than the usual noise.
-const PROGRESS: f64 = 1.25;
+const IMPROVEMENT_MIN: f64 = 1.25;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Goal {
     LongestTurn,
     PerByteSent,
     PerByteStored,
-    Uncounted,
-    /// Large states are no defect, but other calls need them.
+    UncountedWork,
+    /// A large state is not a defect, but it can make other calls expensive.
     Records,
     Memory,
-    Wasted,
+    WastedTime,
     MemoryPerByte,
     LoggedPerByte,
 }
@@ -30,10 +30,10 @@ const GOALS: [(Goal, &str); 9] = [
     (Goal::LongestTurn, "longest turn within the limit, ms"),
     (Goal::PerByteSent, "ns per byte sent or received"),
     (Goal::PerByteStored, "ns per call and byte stored earlier"),
-    (Goal::Uncounted, "CPU time as a multiple of the counted work"),
+    (Goal::UncountedWork, "CPU time as a multiple of the counted work"),
     (Goal::Records, "records stored and requests pending"),
     (Goal::Memory, "MiB allocated"),
-    (Goal::Wasted, "ms per write without effect"),
+    (Goal::WastedTime, "ms per write without effect"),
     (Goal::MemoryPerByte, "bytes allocated per byte sent"),
     (Goal::LoggedPerByte, "bytes logged per byte sent"),
 ];
@@ -41,33 +41,34 @@ const GOALS: [(Goal, &str); 9] = [
 impl Goal {
     /// The constants in the divisors keep the fixed costs of tiny steps from winning.
     fn score(self, cost: &Cost) -> f64 {
-        let times = cost.requests.max(1);
+        let requests = cost.requests.max(1);
         let nanos = cost.total.as_nanos() as f64;
         match self {
             Goal::LongestTurn => cost.longest.as_secs_f64() * 1e3,
             Goal::PerByteSent => nanos / (cost.sent + cost.received + 1000) as f64,
-            Goal::PerByteStored => nanos / times as f64 / (cost.stored + cost.sent as u64 + 10_000) as f64,
-            Goal::Uncounted => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
+            Goal::PerByteStored => nanos / requests as f64 / (cost.stored + cost.sent as u64 + 10_000) as f64,
+            Goal::UncountedWork => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
             Goal::Records => cost.added as f64 + cost.pending as f64,
-            Goal::Wasted => cost.wasted.as_secs_f64() * 1e3 / times as f64,
+            Goal::WastedTime => cost.wasted.as_secs_f64() * 1e3 / requests as f64,
             Goal::Memory => cost.growth() as f64 / f64::from(1 << 20),
             Goal::MemoryPerByte => cost.growth() as f64 / (cost.sent + 10_000) as f64,
-            Goal::LoggedPerByte => cost.logged as f64 / (cost.sent + 20_000 * times) as f64,
+            Goal::LoggedPerByte => cost.logged as f64 / (cost.sent + 20_000 * requests) as f64,
         }
     }
 }
 
-type Shape = (String, Start, [bool; 3]);
+/// A class of steps: the call name, the initial state, and whether the step lacks permission, repeats often and has a long text.
+type Shape = (String, InitialState, [bool; 3]);
 
-fn shape(start: Start, step: &Step, cost: &Cost) -> Shape {
+fn shape(start: InitialState, step: &Step, cost: &Cost) -> Shape {
     let is_long = matches!(step, Step::Call(call) if call.has_long_text());
-    (cost.name.clone(), start, [cost.lacks_permission, cost.requests > FEW, is_long])
+    (cost.name.clone(), start, [cost.lacks_permission, cost.requests > FEW_REPETITIONS, is_long])
 }
 
 struct Elite {
     name: String,
     score: f64,
-    /// The score, reduced by the time that the earlier steps take. Steps that do not contribute die out.
+    /// The score, discounted by the time that the earlier steps take, so that selection removes steps that do not contribute.
     fitness: f64,
     program: Program,
 }
@@ -76,35 +77,46 @@ struct Elite {
 pub struct Population {
     elites: [Vec<Elite>; GOALS.len()],
     /// The index among each goal's elites, by call and shape.
-    places: BTreeMap<Shape, usize>,
-    /// By call: the time that descendants of its programs have used.
-    spent: BTreeMap<String, Duration>,
+    indexes: BTreeMap<Shape, usize>,
+    /// For each call, the time that the descendants of its programs have used.
+    time_by_call: BTreeMap<String, Duration>,
 }
 
 impl Population {
     /// Keeps `step`, with the steps before it, for each goal where it beats the best program so far.
-    pub fn offer(&mut self, start: Start, before: &[Step], time_before: Duration, step: &Step, cost: &Cost) {
-        let count = self.places.len();
-        let place = *self.places.entry(shape(start, step, cost)).or_insert(count);
+    pub fn offer(
+        &mut self,
+        start: InitialState,
+        earlier_steps: &[Step],
+        time_before: Duration,
+        step: &Step,
+        cost: &Cost,
+    ) {
+        let count = self.indexes.len();
+        let index = *self.indexes.entry(shape(start, step, cost)).or_insert(count);
         for (elites, (goal, _)) in self.elites.iter_mut().zip(GOALS) {
             let score = goal.score(cost);
             let fitness = score / (1.0 + time_before.as_secs_f64() * 200.0).sqrt();
-            if elites.get(place).is_none_or(|best| fitness > best.fitness * PROGRESS) {
-                let steps = before.iter().chain([step]).cloned().collect();
-                let elite =
-                    Elite { name: cost.name.clone(), score, fitness, program: Program { start, steps } };
-                if place == count { elites.push(elite) } else { elites[place] = elite }
+            if elites.get(index).is_none_or(|best| fitness > best.fitness * IMPROVEMENT_MIN) {
+                let steps = earlier_steps.iter().chain([step]).cloned().collect();
+                let elite = Elite {
+                    name: cost.name.clone(),
+                    score,
+                    fitness,
+                    program: Program { initial_state: start, steps },
+                };
+                if index == count { elites.push(elite) } else { elites[index] = elite }
             }
         }
     }
 
     /// Whether the step is the first of its shape, or beats the best one for some goal.
-    pub fn is_progress(&self, start: Start, step: &Step, cost: &Cost) -> bool {
-        let Some(&place) = self.places.get(&shape(start, step, cost)) else { return true };
+    pub fn is_progress(&self, start: InitialState, step: &Step, cost: &Cost) -> bool {
+        let Some(&index) = self.indexes.get(&shape(start, step, cost)) else { return true };
         self.elites
             .iter()
             .zip(GOALS)
-            .any(|(elites, (goal, _))| goal.score(cost) > elites[place].score * PROGRESS)
+            .any(|(elites, (goal, _))| goal.score(cost) > elites[index].score * IMPROVEMENT_MIN)
     }
 
     /// Selects a parent by a tournament that prefers high scores and calls that have used little time.
@@ -118,20 +130,21 @@ impl Population {
     }
 
     fn tournament(&self, elites: &[Elite], rng: &mut Rng) -> (String, Program) {
-        let merit = |elite: &Elite| {
-            elite.fitness.sqrt() / (0.1 + self.spent.get(&elite.name).map_or(0.0, Duration::as_secs_f64))
+        let priority = |elite: &Elite| {
+            elite.fitness.sqrt()
+                / (0.1 + self.time_by_call.get(&elite.name).map_or(0.0, Duration::as_secs_f64))
         };
         let entrants = (0..elites.len().min(2 << rng.below(5))).map(|_| rng.pick(elites));
-        let winner = entrants.max_by(|a, b| merit(a).total_cmp(&merit(b)));
+        let winner = entrants.max_by(|a, b| priority(a).total_cmp(&priority(b)));
         winner.map(|elite| (elite.name.clone(), elite.program.clone())).unwrap_or_default()
     }
 
     pub fn charge(&mut self, name: String, time: Duration) {
-        *self.spent.entry(name).or_default() += time;
+        *self.time_by_call.entry(name).or_default() += time;
     }
 
-    pub fn has(&self, name: &str) -> bool {
-        self.places.keys().any(|(known, ..)| known == name)
+    pub fn contains(&self, name: &str) -> bool {
+        self.indexes.keys().any(|(call_name, ..)| call_name == name)
     }
 
     /// Prints the five worst calls for each goal.
@@ -142,7 +155,7 @@ impl Population {
             sorted.sort_by(|a, b| b.score.total_cmp(&a.score));
             let mut seen = std::collections::BTreeSet::new();
             for elite in sorted.into_iter().filter(|elite| seen.insert(&elite.name)).take(5) {
-                println!("{:12.1}  {} ({})", elite.score, elite.name, elite.program.start);
+                println!("{:12.1}  {} ({})", elite.score, elite.name, elite.program.initial_state);
             }
         }
     }

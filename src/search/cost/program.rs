@@ -3,16 +3,16 @@
 use std::fmt;
 
 use quorate_base::Rng;
-use quorate_calls::{COUNTER, LIST_GROUPS, Words};
+use quorate_calls::{COUNTER_BASE, Dictionary, LIST_GROUPS};
 use quorate_harness::fixture::{LEASE, Protocol};
 use serde::{Deserialize, Serialize};
 
-use super::sizes::{Sizes, magnitude};
+use super::sizes::{SizeGenerator, log_uniform};
 
 /// Enough repetitions to show whether each of them adds to the state.
-pub const FEW: usize = 3;
+pub const FEW_REPETITIONS: usize = 3;
 const STEPS_MAX: usize = 5;
-const TIMES_MAX: usize = 30_000;
+const REPETITIONS_MAX: usize = 30_000;
 const WIDTH_MAX: usize = 300_000;
 const DEPTH_MAX: usize = 1024;
 /// A list is shortened if its request would exceed this size.
@@ -22,13 +22,13 @@ const PIECES: [&str; 12] = ["a", "a", "a", "a", "a", "a", "a/", "a/", "b", "y", 
 
 /// The state with which a program starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Start {
-    pub is_guarded: bool,
-    pub keys: Keys,
+pub struct InitialState {
+    pub has_auth: bool,
+    pub keys: InitialKeys,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Keys {
+pub enum InitialKeys {
     #[default]
     None,
     Many,
@@ -43,23 +43,23 @@ pub enum Dimension {
     Texts,
     Width(usize),
     Depth(usize),
-    Times(usize),
+    Repetitions(usize),
 }
 
 impl Dimension {
-    pub fn most(self) -> usize {
+    pub fn max_size(self) -> usize {
         match self {
             Dimension::Texts => usize::MAX,
             Dimension::Width(_) => WIDTH_MAX,
             Dimension::Depth(_) => DEPTH_MAX,
-            Dimension::Times(_) => TIMES_MAX,
+            Dimension::Repetitions(_) => REPETITIONS_MAX,
         }
     }
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Program {
-    pub start: Start,
+    pub initial_state: InitialState,
     pub steps: Vec<Step>,
 }
 
@@ -77,18 +77,18 @@ pub enum Step {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Call {
     pub protocol: Protocol,
-    /// See `Words::call`.
+    /// See `Dictionary::call_index`.
     pub nth: usize,
-    /// Determines the structure of the request, and which word goes into which field.
+    /// Determines the structure of the request, and which dictionary value goes into which field.
     pub seed: u64,
     texts: [Text; 3],
     numbers: [u64; 2],
-    /// See the fields of `Words`.
+    /// See the fields of `Dictionary`.
     pub width: usize,
     list_group: Option<u64>,
     pub ending: Option<u64>,
     depth: usize,
-    /// The number of repetitions. The counters among the words advance with each.
+    /// The number of repetitions. Each repetition advances the counters in the dictionary.
     pub times: usize,
     /// Each repetition uses a new connection, or a datagram.
     pub is_spread: bool,
@@ -110,9 +110,9 @@ struct Text {
     has_counter: bool,
 }
 
-fn number(sizes: &Sizes, rng: &mut Rng) -> u64 {
-    let any = sizes.draw(rng, usize::MAX) as u64;
-    *rng.pick(&[0, 1, LEASE, LEASE, COUNTER, any, any])
+fn random_number(sizes: &SizeGenerator, rng: &mut Rng) -> u64 {
+    let random_size = sizes.sample(rng, usize::MAX) as u64;
+    *rng.pick(&[0, 1, LEASE, LEASE, COUNTER_BASE, random_size, random_size])
 }
 
 impl Text {
@@ -124,21 +124,25 @@ impl Text {
 
 impl Call {
     /// A call that is usually cheap unless the state makes it expensive.
-    pub fn random((protocol, nth): (Protocol, usize), sizes: &Sizes, rng: &mut Rng) -> Call {
+    pub fn random((protocol, index): (Protocol, usize), sizes: &SizeGenerator, rng: &mut Rng) -> Call {
         Call {
             protocol,
-            nth,
+            nth: index,
             seed: rng.next_u64(),
             texts: std::array::from_fn(|_| Text {
-                count: if rng.chance(0.1) { sizes.draw(rng, usize::MAX) } else { 1 },
+                count: if rng.chance(0.1) { sizes.sample(rng, usize::MAX) } else { 1 },
                 ..Text::random(rng)
             }),
-            numbers: [number(sizes, rng), number(sizes, rng)],
-            width: if rng.chance(0.35) { sizes.draw(rng, 256) } else { 0 },
+            numbers: [random_number(sizes, rng), random_number(sizes, rng)],
+            width: if rng.chance(0.35) { sizes.sample(rng, 256) } else { 0 },
             list_group: None,
             ending: None,
-            depth: sizes.draw(rng, DEPTH_MAX),
-            times: if rng.chance(0.03) { magnitude(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW]) },
+            depth: sizes.sample(rng, DEPTH_MAX),
+            times: if rng.chance(0.03) {
+                log_uniform(rng, 32)
+            } else {
+                *rng.pick(&[1, 1, 1, FEW_REPETITIONS])
+            },
             is_spread: rng.chance(0.05),
             is_stranger: rng.chance(0.3),
             is_compressed: rng.chance(0.3),
@@ -147,82 +151,83 @@ impl Call {
         }
     }
 
-    /// `ids` are the ids of existing objects.
-    pub fn words(&self, ids: &[Vec<u8>]) -> Words {
+    /// Builds the dictionary for this call. `ids` are the ids of existing objects.
+    pub fn dictionary(&self, ids: &[Vec<u8>]) -> Dictionary {
         let Call { mut width, is_compressed, is_unfinished, .. } = *self;
         if width > 3 {
-            width = width.min(LIST_BYTES_MAX.checked_div(self.lengths(ids).1).unwrap_or(1)).max(1);
+            width = width.min(LIST_BYTES_MAX.checked_div(self.encoded_lengths(ids).1).unwrap_or(1)).max(1);
         }
-        Words { width, is_compressed, is_unfinished, ..self.plain_words(ids) }
+        Dictionary { width, is_compressed, is_unfinished, ..self.base_dictionary(ids) }
     }
 
-    fn plain_words(&self, ids: &[Vec<u8>]) -> Words {
+    fn base_dictionary(&self, ids: &[Vec<u8>]) -> Dictionary {
         let text = |text: &Text| {
             let (piece, counter) =
-                (PIECES[text.piece], if text.has_counter { COUNTER.to_string() } else { String::new() });
+                (PIECES[text.piece], if text.has_counter { COUNTER_BASE.to_string() } else { String::new() });
             let length = text.count.saturating_sub(counter.len()).max(1);
             (piece.repeat(length.div_ceil(piece.len().max(1))) + &counter).into_bytes()
         };
         let texts = self.texts.iter().map(text).chain(ids.iter().cloned()).collect();
-        Words {
+        Dictionary {
             texts,
             numbers: self.numbers.into(),
             depth: self.depth,
             list_group: self.list_group,
-            ending: self.ending,
-            call: Some(self.nth),
+            last_element_seed: self.ending,
+            call_index: Some(self.nth),
             is_hashing_fast: true,
-            ..Words::default()
+            ..Dictionary::default()
         }
     }
 
     /// The uncompressed bytes of the request at a width of 2, and of each further element.
-    fn lengths(&self, ids: &[Vec<u8>]) -> (usize, usize) {
-        let mut words = self.plain_words(ids);
-        let [two, three] = [2, 3].map(|width| {
-            words.width = width;
+    fn encoded_lengths(&self, ids: &[Vec<u8>]) -> (usize, usize) {
+        let mut dict = self.base_dictionary(ids);
+        let [len_at_2, len_at_3] = [2, 3].map(|width| {
+            dict.width = width;
             let mut bytes = Vec::new();
-            self.protocol.client(self.is_stranger).call(&mut Rng::new(self.seed), &words, &mut bytes);
+            self.protocol.client(self.is_stranger).write_call(&mut Rng::new(self.seed), &dict, &mut bytes);
             bytes.len()
         });
-        (two, three.saturating_sub(two))
+        (len_at_2, len_at_3.saturating_sub(len_at_2))
     }
 
     /// Makes this a single request with one list of at most `list_bytes`. Most also get texts of `length` outside that list.
-    pub fn enlarge_pair(
+    pub fn enlarge_list_and_texts(
         &mut self,
         length: usize,
         list_bytes: usize,
         ids: &[Vec<u8>],
-        sizes: &Sizes,
+        sizes: &SizeGenerator,
         rng: &mut Rng,
     ) {
         (self.times, self.width, self.depth, self.is_spread) = (1, 0, 0, false);
         self.texts.iter_mut().for_each(|text| text.count = 1);
-        let (first, mut total, mut element) = (rng.below(LIST_GROUPS), 0, 0);
-        for group in first..first + LIST_GROUPS {
+        let (first_group, mut total_bytes, mut element_bytes) = (rng.below(LIST_GROUPS), 0, 0);
+        for group in first_group..first_group + LIST_GROUPS {
             self.list_group = Some(group % LIST_GROUPS);
-            (total, element) = self.lengths(ids);
-            if let Some(fitting) = list_bytes.checked_div(element) {
+            (total_bytes, element_bytes) = self.encoded_lengths(ids);
+            if let Some(max_width) = list_bytes.checked_div(element_bytes) {
                 self.width =
-                    if rng.chance(0.4) { fitting } else { sizes.draw_large(rng, fitting.max(4)) }.max(4);
+                    if rng.chance(0.4) { max_width } else { sizes.sample_large(rng, max_width.max(4)) }
+                        .max(4);
                 break;
             }
         }
-        let (mut counts, tried) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
-        for (at, count) in counts.iter_mut().enumerate().take(tried) {
+        let (mut counts, texts_to_try) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
+        for (index, count) in counts.iter_mut().enumerate().take(texts_to_try) {
             // A short text shows as well as a long one where the request uses it.
-            self.texts[at].count = 32;
-            let lengths = self.lengths(ids);
-            if lengths.0 > total && lengths.1 <= element {
-                let is_packed = self.is_compressed && self.protocol == Protocol::Etcd;
-                *count = if is_packed { (16 * length).min(sizes.most) } else { length };
+            self.texts[index].count = 32;
+            let encoded_lengths = self.encoded_lengths(ids);
+            if encoded_lengths.0 > total_bytes && encoded_lengths.1 <= element_bytes {
+                let is_gzipped = self.is_compressed && self.protocol == Protocol::Etcd;
+                *count = if is_gzipped { (16 * length).min(sizes.max) } else { length };
             }
-            self.texts[at].count = 1;
+            self.texts[index].count = 1;
         }
         self.texts.iter_mut().zip(counts).for_each(|(text, count)| text.count = count);
         if rng.chance(0.6) {
-            self.depth = sizes.draw_large(rng, 128);
+            self.depth = sizes.sample_large(rng, 128);
         }
     }
 
@@ -230,15 +235,15 @@ impl Call {
         self.texts.iter().any(|text| text.count > 1)
     }
 
-    fn mutate(&mut self, sizes: &Sizes, rng: &mut Rng) {
+    fn mutate(&mut self, sizes: &SizeGenerator, rng: &mut Rng) {
         let text = &mut self.texts[rng.below(3) as usize];
         match rng.below(22) {
-            0..4 => sizes.change(&mut self.times, rng, TIMES_MAX),
-            4..8 => sizes.change(&mut self.width, rng, WIDTH_MAX),
-            8..12 => sizes.change(&mut text.count, rng, usize::MAX),
-            12 => sizes.change(&mut self.depth, rng, DEPTH_MAX),
+            0..4 => sizes.mutate(&mut self.times, rng, REPETITIONS_MAX),
+            4..8 => sizes.mutate(&mut self.width, rng, WIDTH_MAX),
+            8..12 => sizes.mutate(&mut text.count, rng, usize::MAX),
+            12 => sizes.mutate(&mut self.depth, rng, DEPTH_MAX),
             13 => *text = Text::random(rng),
-            14 => self.numbers[rng.below(2) as usize] = number(sizes, rng),
+            14 => self.numbers[rng.below(2) as usize] = random_number(sizes, rng),
             15 => self.is_spread ^= true,
             16 => self.is_stranger ^= true,
             17 => self.is_compressed ^= true,
@@ -258,20 +263,22 @@ impl Step {
         self
     }
 
-    /// The same call with other arguments.
-    pub fn variant(&self, sizes: &Sizes, rng: &mut Rng) -> Option<Step> {
-        let Step::Call(model) = self else { return None };
-        let Step::Call(mut call) = Step::random((model.protocol, model.nth), sizes, rng) else { return None };
-        // Some variants keep the structure of the request, and some keep its words.
+    /// Returns the same call with different arguments.
+    pub fn variant(&self, sizes: &SizeGenerator, rng: &mut Rng) -> Option<Step> {
+        let Step::Call(original) = self else { return None };
+        let Step::Call(mut call) = Step::random((original.protocol, original.nth), sizes, rng) else {
+            return None;
+        };
+        // Some variants keep the structure of the request, and some keep its dictionary.
         match rng.below(3) {
-            0 => call.seed = model.seed,
-            1 => call = Call { seed: call.seed, times: 1, ..model.clone() },
+            0 => call.seed = original.seed,
+            1 => call = Call { seed: call.seed, times: 1, ..original.clone() },
             _ => {}
         }
         Some(Step::Call(call))
     }
 
-    pub fn random(kind: (Protocol, usize), sizes: &Sizes, rng: &mut Rng) -> Step {
+    pub fn random(kind: (Protocol, usize), sizes: &SizeGenerator, rng: &mut Rng) -> Step {
         match rng.below(400) {
             0 => Step::Close,
             1 => Step::Wait { millis: *rng.pick(&[2_000, 12_000, 70_000]) },
@@ -283,27 +290,27 @@ impl Step {
 impl Program {
     /// The sizes that may affect the cost of the last request, with their values.
     pub fn dimensions(&self) -> Vec<(Dimension, usize)> {
-        let (mut all, mut length) = (Vec::new(), 1);
-        for (at, step) in self.steps.iter().enumerate() {
+        let (mut dimensions, mut length) = (Vec::new(), 1);
+        for (index, step) in self.steps.iter().enumerate() {
             let Step::Call(call) = step else { continue };
             length = call.texts.iter().fold(length, |length, text| length.max(text.count));
-            all.extend([(Dimension::Width(at), call.width), (Dimension::Depth(at), call.depth)]);
+            dimensions.extend([(Dimension::Width(index), call.width), (Dimension::Depth(index), call.depth)]);
         }
-        all.extend((length > 1).then_some((Dimension::Texts, length)));
-        all
+        dimensions.extend((length > 1).then_some((Dimension::Texts, length)));
+        dimensions
     }
 
     pub fn resized(&self, dimension: Dimension, size: usize) -> Program {
         let mut program = self.clone();
-        for (nth, step) in program.steps.iter_mut().enumerate() {
+        for (index, step) in program.steps.iter_mut().enumerate() {
             let Step::Call(call) = step else { continue };
             match dimension {
                 Dimension::Texts => {
                     call.texts.iter_mut().filter(|text| text.count > 1).for_each(|text| text.count = size)
                 }
-                Dimension::Width(at) if at == nth => call.width = size,
-                Dimension::Depth(at) if at == nth => call.depth = size,
-                Dimension::Times(at) if at == nth => call.times = size,
+                Dimension::Width(target_index) if target_index == index => call.width = size,
+                Dimension::Depth(target_index) if target_index == index => call.depth = size,
+                Dimension::Repetitions(target_index) if target_index == index => call.times = size,
                 _ => {}
             }
         }
@@ -311,15 +318,18 @@ impl Program {
     }
 
     /// Changes the program a little, or combines it with another.
-    pub fn mutate(&mut self, other: &Program, sizes: &Sizes, rng: &mut Rng) {
-        for _ in 0..magnitude(rng, 3) {
-            let at = rng.below(self.steps.len().max(1) as u64) as usize;
-            match (rng.below(16), self.steps.get_mut(at)) {
-                (0, _) if rng.chance(0.5) => self.start.is_guarded ^= true,
-                (0, _) => self.start.keys = *rng.pick(&[Keys::None, Keys::Many, Keys::Large]),
-                (1 | 2, Some(_)) => drop(self.steps.remove(at)),
+    pub fn mutate(&mut self, other: &Program, sizes: &SizeGenerator, rng: &mut Rng) {
+        for _ in 0..log_uniform(rng, 3) {
+            let index = rng.below(self.steps.len().max(1) as u64) as usize;
+            match (rng.below(16), self.steps.get_mut(index)) {
+                (0, _) if rng.chance(0.5) => self.initial_state.has_auth ^= true,
+                (0, _) => {
+                    self.initial_state.keys =
+                        *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large])
+                }
+                (1 | 2, Some(_)) => drop(self.steps.remove(index)),
                 (5.., Some(Step::Call(call))) => call.mutate(sizes, rng),
-                _ => drop(self.steps.splice(at..at, other.steps.last().cloned())),
+                _ => drop(self.steps.splice(index..index, other.steps.last().cloned())),
             }
         }
         while self.steps.len() > STEPS_MAX {
@@ -350,13 +360,13 @@ impl fmt::Display for Step {
     }
 }
 
-impl fmt::Display for Start {
+impl fmt::Display for InitialState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let size = match self.keys {
-            Keys::None => "no keys",
-            Keys::Many => "many keys",
-            Keys::Large => "large values",
+            InitialKeys::None => "no keys",
+            InitialKeys::Many => "many keys",
+            InitialKeys::Large => "large values",
         };
-        write!(f, "{size}, {} access control", if self.is_guarded { "with" } else { "without" })
+        write!(f, "{size}, {} access control", if self.has_auth { "with" } else { "without" })
     }
 }

@@ -1,7 +1,7 @@
 //! The network events of an execution. The stages are deterministic, so a recording produces the same turns in every replay, even
 //! after the generators have changed.
 //!
-//! A file is compressed with gzip. Each entry is a line with a word, a number and a length, followed by that many bytes.
+//! A file is compressed with gzip. Each entry is a line with a tag, a number and a length, followed by that many bytes.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -10,12 +10,12 @@ use clap::ValueEnum;
 use flate2::read::GzDecoder;
 use quorate_harness::{Event, Node, Protocol, Setup, Turn};
 
-use super::Planted;
+use super::PlantedDefect;
 
-/// How often a turn must exceed the limit before it counts.
+/// The number of runs in which a turn must exceed the limit to be reported.
 pub const REPLAYS: usize = 3;
-/// A replay without a number of turns stops after this much counted work, because some inputs ask for gigabytes.
-const WORK_MAX: usize = 400 * quorate_base::work::TURN;
+/// A replay without a turn limit stops after this much counted work, because some inputs request gigabytes.
+const WORK_MAX: usize = 400 * quorate_base::work::TURN_BUDGET;
 
 #[derive(Default)]
 pub struct Recording {
@@ -23,21 +23,21 @@ pub struct Recording {
     pub events: Vec<Event>,
 }
 
-fn write_entry(mut out: impl Write, word: &str, number: u32, bytes: &[u8]) -> io::Result<()> {
-    out.write_all(format!("{word} {number} {}\n", bytes.len()).as_bytes())?;
+fn write_entry(mut out: impl Write, tag: &str, number: u32, bytes: &[u8]) -> io::Result<()> {
+    out.write_all(format!("{tag} {number} {}\n", bytes.len()).as_bytes())?;
     out.write_all(bytes)
 }
 
 pub fn write_setup(mut out: impl Write, setup: Setup) -> io::Result<()> {
-    write_entry(&mut out, "guarded", setup.is_guarded.into(), &[])?;
+    write_entry(&mut out, "guarded", setup.has_auth.into(), &[])?;
     write_entry(&mut out, "values", setup.value_bytes as u32, &[])?;
     setup.keys.map_or(Ok(()), |(protocol, count)| write_entry(out, "keys", count as u32, &[protocol as u8]))
 }
 
 pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
-    let (word, number, bytes): (_, _, &[u8]) = match event {
-        Event::Connect { slot, protocol, is_stranger: false } => ("connect", slot, &[*protocol as u8]),
-        Event::Connect { slot, protocol, is_stranger: true } => ("stranger", slot, &[*protocol as u8]),
+    let (tag, number, bytes): (_, _, &[u8]) = match event {
+        Event::Connect { slot, protocol, is_anonymous: false } => ("connect", slot, &[*protocol as u8]),
+        Event::Connect { slot, protocol, is_anonymous: true } => ("stranger", slot, &[*protocol as u8]),
         Event::ConnectPeer { .. } => unreachable!("the cost search does not use the peer port"),
         Event::Bytes { slot, bytes } => ("bytes", slot, bytes),
         Event::Datagram(bytes) => ("datagram", &0, bytes),
@@ -45,34 +45,34 @@ pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
         Event::Close { slot } => ("close", slot, &[]),
         Event::Run { millis } => ("run", millis, &[]),
     };
-    write_entry(out, word, *number, bytes)
+    write_entry(out, tag, *number, bytes)
 }
 
 impl Recording {
-    /// Returns the first `count` turns. Noise only adds time, so each turn counts with its minimum over several replays. The
+    /// Returns the first `count` turns. Noise only adds time, so each turn reports its minimum CPU time over several replays. The
     /// replays stop once all turns are within the limit.
-    pub fn turns(&self, bug: Option<&Planted>, count: Option<usize>, limit: Duration) -> Vec<Turn> {
+    pub fn turns(&self, bug: Option<&PlantedDefect>, count: Option<usize>, limit: Duration) -> Vec<Turn> {
         let mut best = self.replay(bug, count);
         for _ in 1..REPLAYS {
             let Some(last) = best.iter().rposition(|turn| turn.cpu > limit) else { break };
-            for (best, again) in best.iter_mut().zip(self.replay(bug, Some(last + 1))) {
-                best.cpu = best.cpu.min(again.cpu);
+            for (best, replayed) in best.iter_mut().zip(self.replay(bug, Some(last + 1))) {
+                best.cpu = best.cpu.min(replayed.cpu);
             }
         }
         best
     }
 
-    fn replay(&self, bug: Option<&Planted>, count: Option<usize>) -> Vec<Turn> {
+    fn replay(&self, bug: Option<&PlantedDefect>, count: Option<usize>) -> Vec<Turn> {
         crate::on_new_thread(None, || {
             let (mut node, mut turns, mut work) = (Node::new(self.setup), Vec::new(), 0);
-            bug.into_iter().for_each(Planted::enable);
-            let (mut events, mut may_continue) = (self.events.iter(), true);
-            while may_continue && let Some(event) = events.next() {
+            bug.into_iter().for_each(PlantedDefect::enable);
+            let (mut events, mut should_continue) = (self.events.iter(), true);
+            while should_continue && let Some(event) = events.next() {
                 node.play(event.clone(), |turn| {
                     work += turn.work;
                     turns.push(turn);
-                    may_continue = count.map_or(work < WORK_MAX, |count| turns.len() < count);
-                    may_continue
+                    should_continue = count.map_or(work < WORK_MAX, |count| turns.len() < count);
+                    should_continue
                 });
             }
             turns
@@ -80,25 +80,25 @@ impl Recording {
     }
 
     pub fn decode(file: &[u8]) -> Option<Recording> {
-        let (mut plain, mut recording) = (Vec::new(), Recording::default());
-        GzDecoder::new(file).read_to_end(&mut plain).ok()?;
-        let mut rest = &plain[..];
+        let (mut decompressed, mut recording) = (Vec::new(), Recording::default());
+        GzDecoder::new(file).read_to_end(&mut decompressed).ok()?;
+        let mut rest = &decompressed[..];
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let mut line = str::from_utf8(&rest[..end]).ok()?.split(' ');
-            let (word, number, length) =
+            let (tag, number, length) =
                 (line.next()?, line.next()?.parse().ok()?, line.next()?.parse().ok()?);
             let bytes;
             (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
             let protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
-            match word {
-                "guarded" => recording.setup.is_guarded = number == 1,
+            match tag {
+                "guarded" => recording.setup.has_auth = number == 1,
                 "keys" => recording.setup.keys = Some((protocol()?, number as usize)),
                 "values" => recording.setup.value_bytes = number as usize,
                 "stall" => recording.events.push(Event::Stall { slot: number }),
                 "connect" | "stranger" => recording.events.push(Event::Connect {
                     slot: number,
                     protocol: protocol()?,
-                    is_stranger: word == "stranger",
+                    is_anonymous: tag == "stranger",
                 }),
                 "bytes" => recording.events.push(Event::Bytes { slot: number, bytes: bytes.into() }),
                 "datagram" => recording.events.push(Event::Datagram(bytes.into())),

@@ -11,27 +11,27 @@ use quorate_harness::Protocol;
 
 use super::execution::{Cost, Execution};
 use super::finding::Rule;
-use super::program::{Call, Dimension, Keys, Program, Start, Step};
+use super::program::{Call, Dimension, InitialKeys, InitialState, Program, Step};
 use super::search::{Mode, Outcome, Search};
-use super::sizes::magnitude;
+use super::sizes::log_uniform;
 
 /// The bytes of the long text in a survey, and the most bytes of the long list.
 const TEXT_BYTES: std::ops::Range<usize> = 2 << 10..48 << 10;
 const LIST_BYTES: usize = 10 << 10;
 /// The number of reads after each write with a long list.
-const READS: usize = 8;
+const READS_PER_WRITE: usize = 8;
 /// A survey prefers calls that add records. It draws again this often to get one.
-const REDRAWS: usize = 8;
+const RESAMPLES_MAX: usize = 8;
 const SURVEY_STEPS: usize = 150;
 /// A survey ends at a step that takes longer.
-pub const SURVEY_STEP_TIME: Duration = Duration::from_millis(8);
+pub const SURVEY_STEP_TIMEOUT: Duration = Duration::from_millis(8);
 /// The number of other last elements that a long list gets.
-const ENDINGS: usize = 16;
-/// A size grows by `FACTOR` as long as the cost grows by `GAIN`.
-const FACTOR: usize = 4;
-const GAIN: f64 = 1.5;
+const LAST_ELEMENT_VARIANTS: usize = 16;
+/// A size grows by `GROWTH_FACTOR` as long as the cost grows by `COST_GAIN_MIN`.
+const GROWTH_FACTOR: usize = 4;
+const COST_GAIN_MIN: f64 = 1.5;
 /// A smaller share of the cost means that the server has taken another path.
-const KEPT: f64 = 0.6;
+const COST_RATIO_MIN: f64 = 0.6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Metric {
@@ -40,7 +40,7 @@ enum Metric {
     Received,
     LongestTurn,
     /// The memory that buffers an unfinished request.
-    Held,
+    Buffered,
     TimeWithoutPermission,
 }
 
@@ -50,14 +50,16 @@ impl Metric {
         Metric::Logged,
         Metric::Received,
         Metric::LongestTurn,
-        Metric::Held,
+        Metric::Buffered,
         Metric::TimeWithoutPermission,
     ];
 
     /// The initial keys, if they affect the usual value of this metric.
-    fn group(self, keys: Keys) -> Keys {
+    fn group(self, keys: InitialKeys) -> InitialKeys {
         match (self, keys) {
-            (Metric::Logged | Metric::Held, _) | (Metric::TimeWithoutPermission, Keys::Large) => Keys::None,
+            (Metric::Logged | Metric::Buffered, _) | (Metric::TimeWithoutPermission, InitialKeys::Large) => {
+                InitialKeys::None
+            }
             _ => keys,
         }
     }
@@ -68,19 +70,19 @@ impl Metric {
     }
 
     /// The bytes or nanoseconds beyond what is usual for a request of this size.
-    fn of(self, call: &Call, cost: &Cost) -> f64 {
+    fn score(self, call: &Call, cost: &Cost) -> f64 {
         let (amount, fixed, per_byte) = match self {
             Metric::Allocated => (cost.growth(), 256 << 10, 32),
             Metric::Logged => (cost.logged, 16 << 10, 6),
             Metric::Received => (cost.received, 32 << 10, 4),
             Metric::LongestTurn => (cost.longest.as_nanos() as usize, 4_000_000, 1000),
-            Metric::Held if call.is_unfinished && cost.retained < 4 * cost.sent => {
+            Metric::Buffered if call.is_unfinished && cost.retained < 4 * cost.sent => {
                 (cost.retained, 4 << 10, 0)
             }
             Metric::TimeWithoutPermission if cost.lacks_permission => {
                 (cost.total.as_nanos() as usize, 3_000_000, 250)
             }
-            Metric::Held | Metric::TimeWithoutPermission => return 0.0,
+            Metric::Buffered | Metric::TimeWithoutPermission => return 0.0,
         };
         amount.saturating_sub(fixed + per_byte * cost.sent) as f64
     }
@@ -93,14 +95,14 @@ struct Candidate {
     score: f64,
     is_logged: bool,
     /// The step may have run out of time, so that its real cost is higher.
-    is_cut_short: bool,
+    has_timed_out: bool,
 }
 
 /// The best candidate of one kind that has not been examined, and the time that earlier ones have taken.
 #[derive(Default)]
 struct Slot {
     best: Option<Candidate>,
-    spent: Duration,
+    time_spent: Duration,
 }
 
 /// Candidates whose scores are comparable.
@@ -109,12 +111,12 @@ struct Group {
     /// By call, and by whether the server has logged it.
     slots: BTreeMap<(String, bool), Slot>,
     /// The highest score that has been selected.
-    record: f64,
+    best_score: f64,
 }
 
 #[derive(Default)]
 pub struct Candidates {
-    groups: BTreeMap<(Metric, Keys), Group>,
+    groups: BTreeMap<(Metric, InitialKeys), Group>,
     /// The calls that have added records. Their requests pass through all stages.
     writers: BTreeSet<(Protocol, usize)>,
     /// The calls that have returned much data from an initially empty state, without writing.
@@ -124,13 +126,13 @@ pub struct Candidates {
 impl Candidates {
     /// Considers each step, together with the writes before it.
     fn offer(&mut self, outcome: &Outcome) {
-        let (start, mut writes) = (outcome.program.start, Vec::new());
+        let (start, mut writes) = (outcome.program.initial_state, Vec::new());
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             let Step::Call(call) = step else { continue };
             if cost.added > 0 {
                 self.writers.insert((call.protocol, call.nth));
             }
-            if start.keys == Keys::None
+            if start.keys == InitialKeys::None
                 && cost.logged == 0
                 && cost.received > 2 * cost.sent + TEXT_BYTES.start
             {
@@ -139,17 +141,17 @@ impl Candidates {
             for metric in Metric::ALL {
                 let (group, score) = (
                     self.groups.entry((metric, metric.group(start.keys))).or_default(),
-                    metric.of(call, cost),
+                    metric.score(call, cost),
                 );
                 let slot = group.slots.entry((cost.name.clone(), cost.logged > 0)).or_default();
                 if score > slot.best.as_ref().map_or(0.0, |best| best.score) {
                     let steps = writes.iter().copied().chain([step]).cloned().collect();
                     slot.best = Some(Candidate {
-                        program: Program { start, steps },
+                        program: Program { initial_state: start, steps },
                         metric,
                         score,
                         is_logged: cost.logged > 0,
-                        is_cut_short: cost.total > SURVEY_STEP_TIME,
+                        has_timed_out: cost.total > SURVEY_STEP_TIMEOUT,
                     });
                 }
             }
@@ -160,30 +162,36 @@ impl Candidates {
     /// Prefers scores that are high for their group, and groups and calls that have used little time.
     fn select(&mut self) -> Option<&mut Slot> {
         let score = |slot: &Slot| slot.best.as_ref().map_or(0.0, |best| best.score);
-        let merit = |slot: &Slot| score(slot) / (0.5 + slot.spent.as_secs_f64());
-        let leaders = self.groups.iter_mut().filter_map(|((metric, _), Group { slots, record })| {
-            let spent: Duration = slots.values().map(|slot| slot.spent).sum();
-            let slot = slots
-                .values_mut()
-                .filter(|slot| slot.best.is_some())
-                .max_by(|a, b| merit(a).total_cmp(&merit(b)))?;
-            let usual = if *record > 0.0 { *record } else { score(slot) };
-            Some((metric.weight() * merit(slot) / usual / (0.5 + spent.as_secs_f64()), slot, record))
-        });
-        let (_, slot, record) = leaders.max_by(|a, b| a.0.total_cmp(&b.0))?;
-        *record = record.max(score(slot));
+        let priority = |slot: &Slot| score(slot) / (0.5 + slot.time_spent.as_secs_f64());
+        let best_per_group =
+            self.groups.iter_mut().filter_map(|((metric, _), Group { slots, best_score })| {
+                let time_spent: Duration = slots.values().map(|slot| slot.time_spent).sum();
+                let slot = slots
+                    .values_mut()
+                    .filter(|slot| slot.best.is_some())
+                    .max_by(|a, b| priority(a).total_cmp(&priority(b)))?;
+                let baseline = if *best_score > 0.0 { *best_score } else { score(slot) };
+                Some((
+                    metric.weight() * priority(slot) / baseline / (0.5 + time_spent.as_secs_f64()),
+                    slot,
+                    best_score,
+                ))
+            });
+        let (_, slot, best_score) = best_per_group.max_by(|a, b| a.0.total_cmp(&b.0))?;
+        *best_score = best_score.max(score(slot));
         Some(slot)
     }
 }
 
 impl Search<'_> {
     pub fn survey(&mut self, rng: &mut Rng) -> Result<(), String> {
-        let keys = *rng.pick(&[Keys::None, Keys::Many, Keys::Large]);
-        let program = Program { start: Start { is_guarded: rng.chance(0.5), keys }, steps: Vec::new() };
+        let keys = *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large]);
+        let program =
+            Program { initial_state: InitialState { has_auth: rng.chance(0.5), keys }, steps: Vec::new() };
         let outcome = self.execute(&program, Mode::Survey(rng.next_u64()));
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             if let Step::Call(call) = step {
-                self.weights.charge((call.protocol, call.nth), keys == Keys::Many, cost.spent);
+                self.weights.charge((call.protocol, call.nth), keys == InitialKeys::Many, cost.spent);
             }
         }
         self.candidates.offer(&outcome);
@@ -191,29 +199,29 @@ impl Search<'_> {
     }
 
     /// The child's part of a survey.
-    pub fn send_survey(&self, execution: &mut Execution<'_>, start: Start, rng: &mut Rng) {
+    pub fn send_survey(&self, execution: &mut Execution<'_>, start: InitialState, rng: &mut Rng) {
         let readers = Vec::from_iter(self.candidates.readers.iter().copied());
         // All steps share the long text, so that a read can name what a write has created.
         let length =
-            (TEXT_BYTES.start * magnitude(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.most);
+            (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
         for _ in 0..SURVEY_STEPS {
             if execution.has_ended() {
                 break;
             }
-            let mut kind = self.weights.choose(start.keys == Keys::Many, rng);
-            for _ in 0..REDRAWS {
+            let mut kind = self.weights.choose(start.keys == InitialKeys::Many, rng);
+            for _ in 0..RESAMPLES_MAX {
                 if !self.candidates.writers.contains(&kind) {
-                    kind = self.weights.choose(start.keys == Keys::Many, rng);
+                    kind = self.weights.choose(start.keys == InitialKeys::Many, rng);
                 }
             }
             let mut call = Call::random(kind, &self.sizes, rng);
-            call.is_stranger = start.is_guarded && rng.chance(0.3);
-            call.enlarge_pair(length, LIST_BYTES, execution.ids(kind.0), &self.sizes, rng);
-            let may_read = call.width > 0 && start.keys == Keys::None && !readers.is_empty();
-            if execution.step(&Step::Call(call)).added == 0 || !may_read {
+            call.is_stranger = start.has_auth && rng.chance(0.3);
+            call.enlarge_list_and_texts(length, LIST_BYTES, execution.ids(kind.0), &self.sizes, rng);
+            let can_read = call.width > 0 && start.keys == InitialKeys::None && !readers.is_empty();
+            if execution.step(&Step::Call(call)).added == 0 || !can_read {
                 continue;
             }
-            for _ in 0..READS {
+            for _ in 0..READS_PER_WRITE {
                 let mut read = Call::random(*rng.pick(&readers), &self.sizes, rng);
                 (read.times, read.width, read.is_stranger) = (1, 0, false);
                 if !execution.has_ended() {
@@ -225,22 +233,22 @@ impl Search<'_> {
 
     /// Tries to make the most promising candidate break a rule.
     pub fn scale(&mut self, rng: &mut Rng) -> Result<(), String> {
-        let (mut candidates, before) = (std::mem::take(&mut self.candidates), self.spent);
+        let (mut candidates, time_before) = (std::mem::take(&mut self.candidates), self.time_spent);
         let mut variants = Vec::new();
         if let Some(slot) = candidates.select()
             && let Some(mut candidate) = slot.best.take()
         {
             if self.isolate(&mut candidate)? {
-                variants = self.vary_ending(&mut candidate, rng)?;
+                variants = self.vary_last_element(&mut candidate, rng)?;
                 self.enlarge(&mut candidate)?;
                 if matches!(
                     candidate.metric,
-                    Metric::Allocated | Metric::Held | Metric::TimeWithoutPermission
+                    Metric::Allocated | Metric::Buffered | Metric::TimeWithoutPermission
                 ) {
                     self.repeat(&candidate.program)?;
                 }
             }
-            slot.spent += self.spent - before;
+            slot.time_spent += self.time_spent - time_before;
         }
         variants.iter().for_each(|outcome| candidates.offer(outcome));
         self.candidates = candidates;
@@ -248,22 +256,28 @@ impl Search<'_> {
     }
 
     /// Executes a program, and reports its finding. Returns nothing unless the last step has run.
-    fn attempt(&mut self, program: &Program, step_time: Duration) -> Result<Option<Outcome>, String> {
+    fn try_execute(&mut self, program: &Program, step_timeout: Duration) -> Result<Option<Outcome>, String> {
         if self.is_done() {
             return Ok(None);
         }
-        let outcome = self.execute(program, Mode::Measure(step_time));
+        let outcome = self.execute(program, Mode::Measure(step_timeout));
         self.confirm(outcome.clone())?;
         Ok((outcome.costs.len() == program.steps.len()).then_some(outcome))
     }
 
-    /// Replaces the candidate's program if its score changes by at least the factor `least`. Returns the actual factor.
-    fn compare(&mut self, candidate: &mut Candidate, program: Program, least: f64) -> Result<f64, String> {
-        let cost = self.attempt(&program, 3 * SURVEY_STEP_TIME)?.and_then(|mut outcome| outcome.costs.pop());
+    /// Replaces the candidate's program if its score changes by at least the factor `min_factor`. Returns the actual factor.
+    fn try_replace(
+        &mut self,
+        candidate: &mut Candidate,
+        program: Program,
+        min_factor: f64,
+    ) -> Result<f64, String> {
+        let cost =
+            self.try_execute(&program, 3 * SURVEY_STEP_TIMEOUT)?.and_then(|mut outcome| outcome.costs.pop());
         let (Some(Step::Call(call)), Some(cost)) = (program.steps.last(), cost) else { return Ok(0.0) };
-        let score = candidate.metric.of(call, &cost);
+        let score = candidate.metric.score(call, &cost);
         let factor = score / candidate.score;
-        if factor >= least {
+        if factor >= min_factor {
             (candidate.program, candidate.score) = (program, score);
         }
         Ok(factor)
@@ -274,7 +288,7 @@ impl Search<'_> {
         let mut remove = |candidate: &mut Candidate, range| {
             let mut program = candidate.program.clone();
             program.steps.drain(range);
-            self.compare(candidate, program, KEPT).map(|factor| factor >= KEPT)
+            self.try_replace(candidate, program, COST_RATIO_MIN).map(|factor| factor >= COST_RATIO_MIN)
         };
         let writes = candidate.program.steps.len() - 1;
         if remove(candidate, 0..writes)? {
@@ -290,25 +304,30 @@ impl Search<'_> {
 
     /// One element can change how the server executes a whole list. If the cost depends on a list, tries other last elements,
     /// half of them without permission.
-    fn vary_ending(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>, String> {
+    fn vary_last_element(
+        &mut self,
+        candidate: &mut Candidate,
+        rng: &mut Rng,
+    ) -> Result<Vec<Outcome>, String> {
         let (mut program, mut outcomes) = (candidate.program.clone(), Vec::new());
-        let last = program.steps.len() - 1;
-        if let Step::Call(call @ Call { width: 1.., ending: None, .. }) = program.steps[last].clone()
-            && (candidate.is_cut_short
-                || self.compare(candidate, program.resized(Dimension::Width(last), 1), f64::MAX)? < KEPT)
+        let last_index = program.steps.len() - 1;
+        if let Step::Call(call @ Call { width: 1.., ending: None, .. }) = program.steps[last_index].clone()
+            && (candidate.has_timed_out
+                || self.try_replace(candidate, program.resized(Dimension::Width(last_index), 1), f64::MAX)?
+                    < COST_RATIO_MIN)
         {
-            for nth in 0..ENDINGS {
+            for index in 0..LAST_ELEMENT_VARIANTS {
                 let mut call = call.clone();
                 call.ending = Some(rng.next_u64());
-                if nth >= ENDINGS / 2 {
-                    (program.start.is_guarded, call.is_stranger) = (true, true);
+                if index >= LAST_ELEMENT_VARIANTS / 2 {
+                    (program.initial_state.has_auth, call.is_stranger) = (true, true);
                 }
-                program.steps[last] = Step::Call(call);
-                outcomes.extend(self.attempt(&program, SURVEY_STEP_TIME)?);
+                program.steps[last_index] = Step::Call(call);
+                outcomes.extend(self.try_execute(&program, SURVEY_STEP_TIMEOUT)?);
             }
         }
         // The other variants would only repeat this candidate.
-        outcomes.retain(|outcome| (outcome.costs[last].logged > 0) != candidate.is_logged);
+        outcomes.retain(|outcome| (outcome.costs[last_index].logged > 0) != candidate.is_logged);
         Ok(outcomes)
     }
 
@@ -316,14 +335,18 @@ impl Search<'_> {
     fn enlarge(&mut self, candidate: &mut Candidate) -> Result<(), String> {
         let (mut growing, mut limited) = (candidate.program.dimensions(), Vec::new());
         while let Some((dimension, size)) = growing.pop() {
-            let larger = (size * FACTOR).min(dimension.most()).min(self.sizes.most);
+            let larger = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
             if larger > size {
-                match self.compare(candidate, candidate.program.resized(dimension, larger), GAIN)? {
-                    GAIN.. => growing.insert(0, (dimension, larger)),
-                    ..KEPT
+                match self.try_replace(
+                    candidate,
+                    candidate.program.resized(dimension, larger),
+                    COST_GAIN_MIN,
+                )? {
+                    COST_GAIN_MIN.. => growing.insert(0, (dimension, larger)),
+                    ..COST_RATIO_MIN
                         if candidate.metric == Metric::Logged || matches!(dimension, Dimension::Width(_)) =>
                     {
-                        limited.push((dimension, self.sizes.between(size, larger)))
+                        limited.push((dimension, self.sizes.limits_between(size, larger)))
                     }
                     _ => {}
                 }
@@ -333,7 +356,7 @@ impl Search<'_> {
         for (dimension, sizes) in limited {
             let mut rest = &sizes[..];
             while let (smaller, [size, larger @ ..]) = rest.split_at(rest.len() / 2) {
-                let factor = self.compare(candidate, candidate.program.resized(dimension, *size), 0.9)?;
+                let factor = self.try_replace(candidate, candidate.program.resized(dimension, *size), 0.9)?;
                 rest = if factor >= 0.9 { larger } else { smaller };
             }
         }
@@ -342,17 +365,17 @@ impl Search<'_> {
 
     /// Repeats the last request ever more often, as long as that brings it closer to the limit of some rule.
     fn repeat(&mut self, program: &Program) -> Result<(), String> {
-        let (dimension, limit) = (Dimension::Times(program.steps.len() - 1), self.args.limit());
-        let mut highest = [0.0; Rule::ALL.len()];
-        for times in [1, 6, 36, 216, 1296] {
-            let outcome = self.attempt(&program.resized(dimension, times), 2 * limit)?;
+        let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.limit());
+        let mut previous_loads = [0.0; Rule::ALL.len()];
+        for repetitions in [1, 6, 36, 216, 1296] {
+            let outcome = self.try_execute(&program.resized(dimension, repetitions), 2 * limit)?;
             let Some(cost) = outcome.and_then(|mut outcome| outcome.costs.pop()) else { break };
-            let loads = Rule::ALL.map(|rule| rule.load(&cost, limit));
-            let grows = loads.iter().zip(highest).any(|(load, before)| *load > 3.0 * before);
-            if !grows || cost.requests < times || loads.iter().any(|load| *load > 1.0) {
+            let loads = Rule::ALL.map(|rule| rule.utilization(&cost, limit));
+            let is_growing = loads.iter().zip(previous_loads).any(|(load, previous)| *load > 3.0 * previous);
+            if !is_growing || cost.requests < repetitions || loads.iter().any(|load| *load > 1.0) {
                 break;
             }
-            highest = loads;
+            previous_loads = loads;
         }
         Ok(())
     }

@@ -12,23 +12,24 @@ use quorate_base::Rng;
 use quorate_harness::{Node, Protocol, ROUND_BYTES, Setup, cpu_time};
 
 use super::child::{self, Report};
-use super::execution::{BUDGET, Cost, Execution, Meter};
+use super::execution::{Cost, Execution, Meter, TIME_BUDGET};
 use super::finding::{Finding, Rule};
 use super::population::Population;
-use super::program::{Keys, Program, Start, Step};
+use super::program::{InitialKeys, InitialState, Program, Step};
 use super::recording::{self, REPLAYS};
-use super::scaling::{Candidates, SURVEY_STEP_TIME};
-use super::sizes::Sizes;
+use super::scaling::{Candidates, SURVEY_STEP_TIMEOUT};
+use super::sizes::SizeGenerator;
 use super::weights::Weights;
-use super::{Args, Planted};
+use super::{Args, PlantedDefect};
 
-/// The number of random calls after a program. Within these bounds they get as much time as the program.
+/// The range for the number of probes, which are random calls that follow a program. Within this range, the probes get as much
+/// time as the program took.
 const PROBES: std::ops::Range<usize> = 64..2000;
 /// This many of the first probes are variants of the program's last step.
 const VARIANTS: usize = 40;
 /// The time of a turn that does nothing.
 const TURN_OVERHEAD: Duration = Duration::from_micros(20);
-/// The executions that shrinking may take.
+/// The maximum number of executions for shrinking a finding.
 const SHRINKS_MAX: usize = 14;
 /// The time of an execution without steps.
 const FORK_TIME: Duration = Duration::from_millis(3);
@@ -52,7 +53,7 @@ pub struct Outcome {
     pub program: Program,
     pub costs: Vec<Cost>,
     samples: Vec<String>,
-    /// What the last step has caused.
+    /// The finding that the last step caused, if any.
     finding: Option<Finding>,
 }
 
@@ -80,11 +81,11 @@ pub struct Search<'a> {
     pub args: &'a Args,
     protocol: Protocol,
     meter: Meter,
-    pub sizes: Sizes,
+    pub sizes: SizeGenerator,
     pub weights: Weights,
     pub candidates: Candidates,
     /// The time of all executions, according to the meter.
-    pub spent: Duration,
+    pub time_spent: Duration,
     /// The initial states. Only child processes change them.
     nodes: BTreeMap<Setup, Node>,
     population: Population,
@@ -97,9 +98,10 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize, String> {
-        let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_time: None };
+        let meter =
+            Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let (nodes, population, findings, children_time, executions) = Default::default();
-        let sizes = Sizes::read(args.size_max);
+        let sizes = SizeGenerator::from_source(args.size_max);
         let checks = if cfg!(debug_assertions) { "with" } else { "without" };
         let (Args { seed, keys, .. }, limits) = (args, sizes.limits.len());
         println!(
@@ -113,7 +115,7 @@ impl Search<'_> {
             sizes,
             weights: Weights::new(protocol),
             candidates: Candidates::default(),
-            spent: Duration::ZERO,
+            time_spent: Duration::ZERO,
             nodes,
             population,
             findings,
@@ -121,12 +123,16 @@ impl Search<'_> {
             executions,
         };
         let mut rng = Rng::new(args.seed);
-        let mut spent = [Duration::ZERO; STRATEGIES.len()];
+        let mut strategy_time = [Duration::ZERO; STRATEGIES.len()];
         while !search.is_done() {
-            let next = spent.iter_mut().zip(STRATEGIES).min_by_key(|(spent, (_, share))| **spent / *share);
-            let ((spent, (strategy, _)), before) = (next.expect("there are strategies"), search.spent);
+            let next = strategy_time
+                .iter_mut()
+                .zip(STRATEGIES)
+                .min_by_key(|(strategy_time, (_, share))| **strategy_time / *share);
+            let ((strategy_time, (strategy, _)), time_before) =
+                (next.expect("there are strategies"), search.time_spent);
             strategy(&mut search, &mut rng)?;
-            *spent += (search.spent - before).max(FORK_TIME);
+            *strategy_time += (search.time_spent - time_before).max(FORK_TIME);
         }
         search.report();
         Ok(search.findings.len())
@@ -137,9 +143,9 @@ impl Search<'_> {
     }
 
     pub fn is_done(&self) -> bool {
-        let is_late = self.cpu_time().as_secs() >= self.args.secs;
+        let is_out_of_time = self.cpu_time().as_secs() >= self.args.secs;
         let has_found_bug = self.args.bug.is_some() && !self.findings.is_empty();
-        has_found_bug || self.args.executions.map_or(is_late, |most| self.executions >= most)
+        has_found_bug || self.args.executions.map_or(is_out_of_time, |max| self.executions >= max)
     }
 
     fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<(), String> {
@@ -156,20 +162,29 @@ impl Search<'_> {
             (parent, program) = Default::default();
         }
         if starts_empty || rng.chance(0.2) {
-            program.start = Start { is_guarded: rng.chance(0.5), keys: *rng.pick(&[Keys::None, Keys::Many]) };
+            program.initial_state = InitialState {
+                has_auth: rng.chance(0.5),
+                keys: *rng.pick(&[InitialKeys::None, InitialKeys::Many]),
+            };
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
         let outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
-        let spent = outcome.costs.iter().map(|cost| cost.spent).sum();
-        self.population.charge(parent, spent);
-        let harmless = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
-        for (at, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..harmless]).enumerate() {
+        let time_spent = outcome.costs.iter().map(|cost| cost.spent).sum();
+        self.population.charge(parent, time_spent);
+        let passing_steps = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
+        for (index, (step, cost)) in
+            outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate()
+        {
             if starts_empty && let Step::Call(call) = step {
-                self.weights.charge((call.protocol, call.nth), program.start.keys == Keys::Many, cost.spent);
+                self.weights.charge(
+                    (call.protocol, call.nth),
+                    program.initial_state.keys == InitialKeys::Many,
+                    cost.spent,
+                );
             }
-            let before = at.min(program.steps.len());
-            let time = outcome.costs[..before].iter().map(|cost| cost.total).sum();
-            self.population.offer(program.start, &program.steps[..before], time, step, cost);
+            let prefix_len = index.min(program.steps.len());
+            let time = outcome.costs[..prefix_len].iter().map(|cost| cost.total).sum();
+            self.population.offer(program.initial_state, &program.steps[..prefix_len], time, step, cost);
         }
         self.confirm(outcome)
     }
@@ -177,7 +192,8 @@ impl Search<'_> {
     /// Reports the outcome's finding if it is new and can be reproduced.
     pub fn confirm(&mut self, mut outcome: Outcome) -> Result<(), String> {
         self.end_at_long_turn(&mut outcome);
-        let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|only| only.is_match(signature));
+        let is_wanted =
+            |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
         let Some(signature) = outcome
             .signature()
             .filter(|signature| is_wanted(signature) && !self.findings.contains(signature))
@@ -195,29 +211,33 @@ impl Search<'_> {
         Ok(())
     }
 
-    fn setup(&self, Start { is_guarded, keys }: Start) -> Setup {
+    fn setup(&self, InitialState { has_auth, keys }: InitialState) -> Setup {
         let (count, value_bytes) = match keys {
-            Keys::None => (None, 0),
-            Keys::Many => (Some(self.args.keys), 0),
-            Keys::Large => (Some(LARGE_VALUES.0), LARGE_VALUES.1.min(self.args.size_max)),
+            InitialKeys::None => (None, 0),
+            InitialKeys::Many => (Some(self.args.keys), 0),
+            InitialKeys::Large => (Some(LARGE_VALUES.0), LARGE_VALUES.1.min(self.args.size_max)),
         };
-        Setup { is_guarded, keys: count.map(|count| (self.protocol, count)), value_bytes, ..Setup::default() }
+        Setup { has_auth, keys: count.map(|count| (self.protocol, count)), value_bytes, ..Setup::default() }
     }
 
     pub fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
-        let setup = self.setup(program.start);
+        let setup = self.setup(program.initial_state);
         let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
         let in_child = |reporter: &child::Reporter| {
-            self.args.bug.iter().filter(|_| !matches!(mode, Mode::WithoutBug)).for_each(Planted::enable);
+            self.args
+                .bug
+                .iter()
+                .filter(|_| !matches!(mode, Mode::WithoutBug))
+                .for_each(PlantedDefect::enable);
             let file = if let Mode::Record(file) = mode { Some(file) } else { None };
-            let step_time = match mode {
-                Mode::Survey(_) => Some(SURVEY_STEP_TIME),
+            let step_timeout = match mode {
+                Mode::Survey(_) => Some(SURVEY_STEP_TIMEOUT),
                 Mode::Measure(time) => Some(time),
                 _ => None,
             };
-            let meter = Meter { step_time, ..self.meter };
-            let mut execution = Execution::new(&mut node, setup.is_guarded, meter, reporter, file);
-            if self.protocol.writer() == Protocol::Consul {
+            let meter = Meter { step_timeout, ..self.meter };
+            let mut execution = Execution::new(&mut node, setup.has_auth, meter, reporter, file);
+            if self.protocol.write_protocol() == Protocol::Consul {
                 execution.fill_catalog();
             }
             let steps = program
@@ -226,18 +246,22 @@ impl Search<'_> {
                 .map_while(|step| (!execution.has_ended()).then(|| (step, execution.step(step))));
             let last = steps.fold(None, |_, last| Some(last));
             match mode {
-                Mode::Probe(seed) => self.probe(&mut execution, program.start, last, &mut Rng::new(seed)),
-                Mode::Survey(seed) => self.send_survey(&mut execution, program.start, &mut Rng::new(seed)),
+                Mode::Probe(seed) => {
+                    self.probe(&mut execution, program.initial_state, last, &mut Rng::new(seed))
+                }
+                Mode::Survey(seed) => {
+                    self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed))
+                }
                 _ => {}
             }
-            execution.broken.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
+            execution.violated_rule.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
         };
         // SAFETY: the cost search starts no threads.
         let (reports, time) = unsafe { child::run(in_child) };
         self.nodes.insert(setup, node);
         self.children_time += time;
         let mut outcome = Outcome::default();
-        outcome.program.start = program.start;
+        outcome.program.initial_state = program.initial_state;
         for report in reports {
             match report {
                 Report::Begun(step, name, sample) => {
@@ -253,57 +277,66 @@ impl Search<'_> {
         let is_confirmation = matches!(mode, Mode::Repeat | Mode::WithoutBug | Mode::Record(_));
         self.executions += u64::from(!is_confirmation);
         if !self.meter.is_repeatable {
-            self.spent += time;
+            self.time_spent += time;
         } else if !is_confirmation {
-            self.spent += FORK_TIME + outcome.costs.iter().map(|cost| cost.spent).sum::<Duration>();
+            self.time_spent += FORK_TIME + outcome.costs.iter().map(|cost| cost.spent).sum::<Duration>();
         }
         outcome
     }
 
-    fn probe(&self, execution: &mut Execution<'_>, start: Start, last: Option<(&Step, Cost)>, rng: &mut Rng) {
-        let end = if last.is_some() { execution.spent * 2 } else { Duration::MAX };
+    fn probe(
+        &self,
+        execution: &mut Execution<'_>,
+        start: InitialState,
+        last: Option<(&Step, Cost)>,
+        rng: &mut Rng,
+    ) {
+        let end = if last.is_some() { execution.elapsed * 2 } else { Duration::MAX };
         // Repetitions tend to use up the rest of the execution's time.
-        let may_amplify = last.is_some() && rng.chance(0.25);
-        let amplified = |step: &Step, cost: &Cost| self.amplified(start, step, cost, may_amplify);
-        let mut next = last.as_ref().and_then(|(step, cost)| amplified(step, cost));
-        // Long texts are slow to generate, so only the first probes have them. The others explore the state that these leave.
-        let long_until =
-            execution.spent + BUDGET.mul_f64(rng.unit().powi(if start.keys == Keys::Many { 6 } else { 1 }));
-        for nth in 0..PROBES.end {
-            if execution.has_ended() || next.is_none() && nth >= PROBES.start && execution.spent > end {
+        let can_amplify = last.is_some() && rng.chance(0.25);
+        let amplify = |step: &Step, cost: &Cost| self.amplify(start, step, cost, can_amplify);
+        let mut next = last.as_ref().and_then(|(step, cost)| amplify(step, cost));
+        // Long texts are slow to generate, so only the first probes have them. Later probes explore the resulting state.
+        let long_texts_until = execution.elapsed
+            + TIME_BUDGET.mul_f64(rng.next_f64().powi(if start.keys == InitialKeys::Many { 6 } else { 1 }));
+        for index in 0..PROBES.end {
+            if execution.has_ended() || next.is_none() && index >= PROBES.start && execution.elapsed > end {
                 break;
             }
-            let model = last.as_ref().filter(|_| nth < VARIANTS);
-            let step = next.or_else(|| model?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
-                let step = Step::random(self.weights.choose(start.keys == Keys::Many, rng), &self.sizes, rng);
-                if execution.spent > long_until { step.with_short_texts() } else { step }
+            let original = last.as_ref().filter(|_| index < VARIANTS);
+            let step = next.or_else(|| original?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
+                let step =
+                    Step::random(self.weights.choose(start.keys == InitialKeys::Many, rng), &self.sizes, rng);
+                if execution.elapsed > long_texts_until { step.with_short_texts() } else { step }
             });
-            next = amplified(&step, &execution.step(&step));
+            next = amplify(&step, &execution.step(&step));
         }
     }
 
-    /// Returns the step with more repetitions if it is the worst of its kind so far, and more of it might break a rule.
-    fn amplified(&self, start: Start, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
+    /// Returns the step with more repetitions if it is the most expensive of its shape so far, and repeating it might violate a
+    /// rule.
+    fn amplify(&self, start: InitialState, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
         let factor = ROUND_BYTES.checked_div(cost.sent)?;
         let is_slow = cost.longest.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
         // A call that adds records may get slower with each of them.
-        let grows = factor > 0 && cost.added > call.times as u64;
+        let adds_records = factor > 0 && cost.added > call.times as u64;
         let holds_memory = cost.growth() > cost.requests * ROUND_BYTES + 8 * cost.logged;
-        let serves_stranger = Rule::WorkWithoutPermission.load(cost, self.meter.limit) > 0.0;
+        let serves_anonymous = Rule::WorkWithoutPermission.utilization(cost, self.meter.limit) > 0.0;
         call.times = cost.requests * 8;
-        let is_promising = (has_time && (is_slow || grows || holds_memory) || serves_stranger)
-            && call.times <= self.sizes.most.min(8192);
+        let is_promising = (has_time && (is_slow || adds_records || holds_memory) || serves_anonymous)
+            && call.times <= self.sizes.max.min(8192);
         (is_promising && self.population.is_progress(start, step, cost)).then_some(Step::Call(call))
     }
 
-    /// A repeatable execution continues after a long turn, so that noise does not change the search.
+    /// Truncates the outcome after the first step with a long turn, and records the finding. A repeatable execution does not stop
+    /// there by itself, so that timing noise does not change the search.
     fn end_at_long_turn(&self, outcome: &mut Outcome) {
         if outcome.finding.is_none()
-            && let Some(at) = outcome.costs.iter().position(|cost| cost.slowest.0 > self.meter.limit)
+            && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest.0 > self.meter.limit)
         {
-            outcome.costs.truncate(at + 1);
-            outcome.program.steps.truncate(at + 1);
+            outcome.costs.truncate(index + 1);
+            outcome.program.steps.truncate(index + 1);
             outcome.finding = Some(Finding::Exceeded(Rule::Turn));
         }
     }
@@ -314,37 +347,38 @@ impl Search<'_> {
         (outcome.signature()? == signature).then_some(outcome)
     }
 
-    /// A planted bug counts as found only if the same steps break no rule without it, and cost less than half as much.
+    /// A planted bug counts as found only if, without the bug, the same steps violate no rule and cost less than half as much.
     fn is_due_to_bug(&mut self, outcome: &Outcome) -> bool {
         if self.args.bug.is_none() {
             return true;
         }
         let control = self.execute(&outcome.program, Mode::WithoutBug);
         let is_cheaper = match (&outcome.finding, outcome.costs.last(), control.costs.last()) {
-            (Some(Finding::Exceeded(rule)), Some(with), Some(without)) => {
-                2.0 * rule.load(without, self.meter.limit) < rule.load(with, self.meter.limit)
+            (Some(Finding::Exceeded(rule)), Some(with_bug), Some(without_bug)) => {
+                2.0 * rule.utilization(without_bug, self.meter.limit)
+                    < rule.utilization(with_bug, self.meter.limit)
             }
             _ => true,
         };
         control.finding.is_none() && control.costs.len() == outcome.costs.len() && is_cheaper
     }
 
-    /// Removes ever shorter runs of steps while the finding remains.
+    /// Minimizes the program by removing progressively shorter runs of steps, as long as the finding reproduces.
     fn shrink(&mut self, mut best: Outcome, signature: &str) -> Outcome {
-        let (mut at, mut length) = (0, best.program.steps.len());
+        let (mut index, mut length) = (0, best.program.steps.len());
         for _ in 0..SHRINKS_MAX {
             let last = best.program.steps.len().saturating_sub(1);
-            if at >= last {
-                (at, length) = (0, if length > 1 { length.min(last).div_ceil(2) } else { 0 });
+            if index >= last {
+                (index, length) = (0, if length > 1 { length.min(last).div_ceil(2) } else { 0 });
             }
             if length == 0 {
                 break;
             }
             let mut program = best.program.clone();
-            program.steps.drain(at..last.min(at + length));
+            program.steps.drain(index..last.min(index + length));
             match self.reproduce(&program, signature) {
                 Some(outcome) => best = outcome,
-                None => at += length,
+                None => index += length,
             }
         }
         best
@@ -354,10 +388,10 @@ impl Search<'_> {
         if let Some(Finding::Panic { message, .. }) = &outcome.finding {
             println!("  {message}");
         }
-        println!("  {}", outcome.program.start);
+        println!("  {}", outcome.program.initial_state);
         let steps = outcome.program.steps.iter().zip(&outcome.costs).zip(&outcome.samples);
-        for (at, ((step, cost), sample)) in steps.enumerate().skip(outcome.costs.len().saturating_sub(4)) {
-            println!("  {at}. {} ({step}) {sample}", cost.name);
+        for (index, ((step, cost), sample)) in steps.enumerate().skip(outcome.costs.len().saturating_sub(4)) {
+            println!("  {index}. {} ({step}) {sample}", cost.name);
             if !cost.total.is_zero() {
                 println!("     {cost}");
             }
@@ -366,18 +400,18 @@ impl Search<'_> {
         let words: Vec<&str> =
             signature.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
         let path = directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
-        let written =
+        let result =
             std::fs::create_dir_all(directory).and_then(|()| self.write_recording(&outcome.program, &path));
-        written.map_err(|why| format!("cannot write {}: {why}; check --keep", path.display()))
+        result.map_err(|error| format!("cannot write {}: {error}; check --keep", path.display()))
     }
 
     fn write_recording(&mut self, program: &Program, path: &Path) -> io::Result<()> {
-        let mut plain = tempfile::tempfile()?;
-        recording::write_setup(&plain, self.setup(program.start))?;
-        self.execute(program, Mode::Record(&plain));
-        plain.rewind()?;
+        let mut raw_file = tempfile::tempfile()?;
+        recording::write_setup(&raw_file, self.setup(program.initial_state))?;
+        self.execute(program, Mode::Record(&raw_file));
+        raw_file.rewind()?;
         let mut out = GzEncoder::new(File::create(path)?, Compression::default());
-        io::copy(&mut plain, &mut out)?;
+        io::copy(&mut raw_file, &mut out)?;
         out.try_finish()
     }
 
@@ -389,8 +423,8 @@ impl Search<'_> {
         if !self.meter.is_repeatable && self.args.bug.is_none() {
             self.population.report();
         }
-        let names = self.protocol.client(false).names();
-        let covered = names.iter().filter(|name| self.population.has(name)).count();
+        let names = self.protocol.client(false).call_names();
+        let covered = names.iter().filter(|name| self.population.contains(name)).count();
         println!("{}, {covered} of {} calls, {} findings", self.progress(), names.len(), self.findings.len());
         self.findings.iter().for_each(|signature| println!("  {signature}"));
     }

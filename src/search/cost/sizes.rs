@@ -1,4 +1,5 @@
-//! Draws lengths and counts from around the server's limits. It reads them from the source, so a new limit needs no work here.
+//! Generates lengths and counts near the server's limits. The limits are parsed from the source code, so new limits are covered
+//! automatically.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,20 +9,20 @@ use regex::Regex;
 
 const CRATES: [&str; 8] = ["base", "doors", "journal", "pipeline", "protocol", "realms", "state", "wire"];
 
-/// A number from 1 to `most`. Each order of magnitude is equally likely.
-pub fn magnitude(rng: &mut Rng, most: usize) -> usize {
-    (most as f64).powf(rng.unit()).round() as usize
+/// A number from 1 to `max`. Each order of magnitude is equally likely.
+pub fn log_uniform(rng: &mut Rng, max: usize) -> usize {
+    (max as f64).powf(rng.next_f64()).round() as usize
 }
 
-pub struct Sizes {
-    /// In ascending order.
+pub struct SizeGenerator {
+    /// The server's limits, in ascending order.
     pub limits: Vec<usize>,
-    pub most: usize,
+    pub max: usize,
 }
 
-impl Sizes {
-    /// Every integer constant up to `most` counts as a limit, and so does every power of two.
-    pub fn read(most: usize) -> Sizes {
+impl SizeGenerator {
+    /// Every integer constant up to `max` counts as a limit, and so does every power of two.
+    pub fn from_source(max: usize) -> SizeGenerator {
         let pattern =
             Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);").expect("a valid pattern");
         let mut paths =
@@ -33,53 +34,54 @@ impl Sizes {
                     entries.flatten().map(|entry| entry.path()).filter(|path| !path.ends_with("tests")),
                 );
             } else if let Ok(text) = std::fs::read_to_string(path) {
-                constants.extend(pattern.captures_iter(&text).filter_map(|found| evaluate(&found[1])));
+                constants.extend(pattern.captures_iter(&text).filter_map(|captures| evaluate(&captures[1])));
             }
         }
         assert!(!constants.is_empty(), "the search must run where its source tree is");
         let mut limits: Vec<usize> = constants.into_iter().chain((0..32).map(|bits| 1 << bits)).collect();
-        limits.retain(|limit| (1..=most).contains(limit));
+        limits.retain(|limit| (1..=max).contains(limit));
         limits.sort();
-        Sizes { limits, most }
+        SizeGenerator { limits, max }
     }
 
-    /// Returns a size near a limit of at most `most`. Many sizes are a little smaller, because a limit often includes a header.
-    pub fn draw(&self, rng: &mut Rng, most: usize) -> usize {
-        let limit = *rng.pick(&self.limits[..self.limits.partition_point(|limit| *limit <= most)]);
+    /// Returns a size near a limit of at most `max`. Many sizes are a little smaller, because a limit often includes a header.
+    pub fn sample(&self, rng: &mut Rng, max: usize) -> usize {
+        let limit = *rng.pick(&self.limits[..self.limits.partition_point(|limit| *limit <= max)]);
         match rng.below(8) {
             0 => limit,
             1 => limit + 1,
-            2 => limit + magnitude(rng, limit.min(1024)),
-            3 => magnitude(rng, most.min(self.most)),
-            _ => (limit - magnitude(rng, limit.min(1024))).max(1),
+            2 => limit + log_uniform(rng, limit.min(1024)),
+            3 => log_uniform(rng, max.min(self.max)),
+            _ => (limit - log_uniform(rng, limit.min(1024))).max(1),
         }
     }
 
     /// Returns the largest of three draws.
-    pub fn draw_large(&self, rng: &mut Rng, most: usize) -> usize {
-        (0..3).fold(1, |size, _| size.max(self.draw(rng, most)))
+    pub fn sample_large(&self, rng: &mut Rng, max: usize) -> usize {
+        (0..3).fold(1, |size, _| size.max(self.sample(rng, max)))
     }
 
     /// The limits between two sizes, with and without room for a header, in ascending order.
-    pub fn between(&self, low: usize, high: usize) -> Vec<usize> {
-        let near = self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
-        near.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()
+    pub fn limits_between(&self, low: usize, high: usize) -> Vec<usize> {
+        let candidates =
+            self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
+        candidates.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Multiplies a size or draws a new one.
-    pub fn change(&self, size: &mut usize, rng: &mut Rng, most: usize) {
+    /// Multiplies `size` by a random factor, or replaces it with a new sample.
+    pub fn mutate(&self, size: &mut usize, rng: &mut Rng, max: usize) {
         *size = match *size > 3 && rng.chance(0.5) {
-            true => (*size * (1 + magnitude(rng, 16))).min(most).min(self.most),
-            false => self.draw(rng, most),
+            true => (*size * (1 + log_uniform(rng, 16))).min(max).min(self.max),
+            false => self.sample(rng, max),
         };
     }
 }
 
 /// Evaluates an expression of literals, such as `(2 << 20) - 16 * 1024`.
 fn evaluate(text: &str) -> Option<usize> {
-    if let Some((front, back)) = text.split_once(')') {
-        let (front, inner) = front.rsplit_once('(')?;
-        return evaluate(&format!("{front}{}{back}", evaluate(inner)?));
+    if let Some((prefix, suffix)) = text.split_once(')') {
+        let (prefix, inner) = prefix.rsplit_once('(')?;
+        return evaluate(&format!("{prefix}{}{suffix}", evaluate(inner)?));
     }
     for operator in ["<<", "+", "-", "*"] {
         let Some((left, right)) = text.rsplit_once(operator) else { continue };

@@ -1,72 +1,72 @@
-//! Chooses the next random call. It prefers calls with many forms, and calls that have been cheap so far.
+//! Chooses the next random call, favouring calls whose requests vary a lot and calls that have been cheap so far.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_base::Rng;
-use quorate_calls::Words;
+use quorate_calls::Dictionary;
 use quorate_harness::Protocol;
 
 /// The number of requests from which a call's variety is estimated.
 const SAMPLES: u64 = 48;
 /// A call that takes longer than this on average is chosen less often.
-const CHEAP: Duration = Duration::from_millis(2);
+const CHEAP_CALL_MAX: Duration = Duration::from_millis(2);
 
 struct Entry {
     protocol: Protocol,
-    nth: usize,
+    call_index: usize,
     variety: f64,
     /// The number of steps and their time, on small and on large states.
-    spent: [(u32, Duration); 2],
+    usage: [(u32, Duration); 2],
 }
 
 pub struct Weights(Vec<Entry>);
 
 impl Weights {
-    pub fn new(searched: Protocol) -> Weights {
+    pub fn new(target: Protocol) -> Weights {
         let mut entries = Vec::new();
-        for protocol in BTreeSet::from([searched, searched.writer()]) {
+        for protocol in BTreeSet::from([target, target.write_protocol()]) {
             let mut client = protocol.client(true);
-            for nth in 0..client.names().len() {
-                let words = Words { call: Some(nth), ..Words::default() };
+            for call_index in 0..client.call_names().len() {
+                let dict = Dictionary { call_index: Some(call_index), ..Dictionary::default() };
                 let length = |seed| {
                     let mut bytes = Vec::new();
                     client.connect(&mut Rng::new(0));
-                    client.call(&mut Rng::new(seed), &words, &mut bytes);
+                    client.write_call(&mut Rng::new(seed), &dict, &mut bytes);
                     bytes.len()
                 };
-                let forms = (0..SAMPLES).map(length).collect::<BTreeSet<_>>().len();
-                let share = if protocol == searched { 1.0 } else { 0.01 };
+                let distinct_lengths = (0..SAMPLES).map(length).collect::<BTreeSet<_>>().len();
+                let share = if protocol == target { 1.0 } else { 0.01 };
                 entries.push(Entry {
                     protocol,
-                    nth,
-                    variety: share * (25 + forms * forms) as f64,
-                    spent: Default::default(),
+                    call_index,
+                    variety: share * (25 + distinct_lengths * distinct_lengths) as f64,
+                    usage: Default::default(),
                 });
             }
         }
         Weights(entries)
     }
 
-    /// Returns a protocol, and a position among the names of its calls.
+    /// Returns a protocol and an index into its `RandomClient::call_names`.
     pub fn choose(&self, is_large: bool, rng: &mut Rng) -> (Protocol, usize) {
         let weight = |entry: &Entry| {
-            let (count, time) = entry.spent[usize::from(is_large)];
-            entry.variety / (time / (count + 10)).max(CHEAP).as_secs_f64()
+            let (count, time) = entry.usage[usize::from(is_large)];
+            entry.variety / (time / (count + 10)).max(CHEAP_CALL_MAX).as_secs_f64()
         };
-        let mut left = rng.unit() * self.0.iter().map(weight).sum::<f64>();
+        let mut remaining = rng.next_f64() * self.0.iter().map(weight).sum::<f64>();
         let entry = self.0.iter().find(|entry| {
-            left -= weight(entry);
-            left < 0.0
+            remaining -= weight(entry);
+            remaining < 0.0
         });
-        let Entry { protocol, nth, .. } = entry.unwrap_or(&self.0[0]);
-        (*protocol, *nth)
+        let Entry { protocol, call_index, .. } = entry.unwrap_or(&self.0[0]);
+        (*protocol, *call_index)
     }
 
     pub fn charge(&mut self, call: (Protocol, usize), is_large: bool, time: Duration) {
-        if let Some(entry) = self.0.iter_mut().find(|entry| (entry.protocol, entry.nth) == call) {
-            let spent = &mut entry.spent[usize::from(is_large)];
-            *spent = (spent.0 + 1, spent.1 + time);
+        if let Some(entry) = self.0.iter_mut().find(|entry| (entry.protocol, entry.call_index) == call) {
+            let usage = &mut entry.usage[usize::from(is_large)];
+            *usage = (usage.0 + 1, usage.1 + time);
         }
     }
 }

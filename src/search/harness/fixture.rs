@@ -2,36 +2,36 @@
 
 use std::sync::Arc;
 
-use quorate_base::ports::{Listener, Media};
+use quorate_base::ports::{BlockingDisk, Listener};
 use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
-use quorate_journal::{Expect, Params};
-use quorate_pipeline::account::Account as MemoryAccount;
-use quorate_pipeline::edge::{Edge, Lanes, Limits};
-use quorate_pipeline::node::{Core, Tuning};
+use quorate_journal::{ExpectedOwner, Params};
+use quorate_pipeline::account::MemoryAccount;
+use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
+use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
-use quorate_realms::kv::ops::{self, Act, Grant, Op, Permission};
+use quorate_realms::kv::ops::{self, AuthOp, Grant, Op, Permission};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
-pub const ME: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
+pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
 /// The node's memory budget: the smallest that `--memory` accepts.
-pub const MEMORY: usize = 128 << 20;
-/// The clients' part of the budget, as in `drive/budget.rs`.
-pub const CLIENT_BYTES: usize = MEMORY / 4;
-/// The lowest cost of bcrypt. A server's hashes take 64 times as long.
+pub const MEMORY_BYTES: usize = 128 << 20;
+/// The clients' share of the memory budget, as in the runtime's `budget.rs`.
+pub const CLIENT_BYTES: usize = MEMORY_BYTES / 4;
+/// The lowest bcrypt cost. Hashing takes 64 times as long on a real server.
 pub const PASSWORD_COST: u32 = 4;
 
-/// The etcd user that the clients' certificate names.
+/// The etcd user in the clients' certificate.
 pub const USER: &str = "ann";
 /// Consul's management token.
 pub const TOKEN: &str = "cost-search-token";
 pub const LEASE: u64 = 7;
 
 /// The paths and bodies of requests that create a node, two service instances and a session in the catalog.
-pub const CATALOG: [(&str, &str); 3] = [
+pub const CATALOG_REQUESTS: [(&str, &str); 3] = [
     ("catalog/register", r#"{"Node":"a","Address":"127.0.0.2","Service":{"Service":"a"}}"#),
     ("agent/service/register", r#"{"Name":"a"}"#),
     ("session/create", "{}"),
@@ -40,7 +40,7 @@ pub const CATALOG: [(&str, &str); 3] = [
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Setup {
     /// Whether etcd's authentication and Consul's ACLs are enabled.
-    pub is_guarded: bool,
+    pub has_auth: bool,
     /// The node starts with this many keys in the realm of this protocol.
     pub keys: Option<(Protocol, usize)>,
     /// Their values are padded to this size.
@@ -49,7 +49,7 @@ pub struct Setup {
     pub is_quick: bool,
 }
 
-/// The corpus stores these by number, so new ones go at the end.
+/// A client protocol. The corpus stores the discriminants, so add new variants at the end.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, serde::Serialize, serde::Deserialize,
 )]
@@ -60,7 +60,7 @@ pub enum Protocol {
     Etcd,
     /// etcd's HTTP/1.1 requests
     Gateway,
-    /// Single frames at the etcd port
+    /// Raw HTTP/2 frames on the etcd port
     Http2,
     Consul,
     Dns,
@@ -70,32 +70,32 @@ impl Protocol {
     pub fn listener(self) -> Listener {
         match self {
             Protocol::Native => native::LISTENER,
-            Protocol::Zk => zk::PLAIN,
-            Protocol::Etcd | Protocol::Gateway | Protocol::Http2 => etcd::CALLS,
+            Protocol::Zk => zk::PLAIN_LISTENER,
+            Protocol::Etcd | Protocol::Gateway | Protocol::Http2 => etcd::CLIENT_LISTENER,
             Protocol::Consul => consul::LISTENER,
             Protocol::Dns => consul_dns::LISTENER,
         }
     }
 
-    pub fn client(self, is_stranger: bool) -> Box<dyn RandomClient> {
-        let account = if is_stranger {
+    pub fn client(self, is_anonymous: bool) -> Box<dyn RandomClient> {
+        let account = if is_anonymous {
             Account::default()
         } else {
             Account { name: USER.into(), secret: TOKEN.into() }
         };
         match self {
-            Protocol::Native => Box::new(calls::native::Native::new(Account::default())),
-            Protocol::Zk => Box::new(calls::zk::Zk::new(account)),
-            Protocol::Etcd => Box::new(calls::etcd::Grpc::new(Account::default())),
-            Protocol::Gateway => Box::new(calls::etcd::Gateway::new(Account::default())),
-            Protocol::Http2 => Box::new(calls::http2::Frames::default()),
-            Protocol::Consul => Box::new(calls::consul::Consul::new(account)),
-            Protocol::Dns => Box::new(calls::dns::Dns::default()),
+            Protocol::Native => Box::new(calls::native::NativeClient::new(Account::default())),
+            Protocol::Zk => Box::new(calls::zk::ZkClient::new(account)),
+            Protocol::Etcd => Box::new(calls::etcd::EtcdClient::new(Account::default())),
+            Protocol::Gateway => Box::new(calls::etcd::GatewayClient::new(Account::default())),
+            Protocol::Http2 => Box::new(calls::http2::FrameClient::default()),
+            Protocol::Consul => Box::new(calls::consul::ConsulClient::new(account)),
+            Protocol::Dns => Box::new(calls::dns::DnsClient::default()),
         }
     }
 
-    /// The protocol that builds the state for this one's requests.
-    pub fn writer(self) -> Protocol {
+    /// The protocol that writes the state which this protocol reads.
+    pub fn write_protocol(self) -> Protocol {
         match self {
             Protocol::Dns => Protocol::Consul,
             other => other,
@@ -103,77 +103,97 @@ impl Protocol {
     }
 }
 
-/// A request with Consul's management token.
+/// Encodes a PUT request with Consul's management token.
 pub fn consul_put(path: &str, body: &str) -> Vec<u8> {
-    calls::responses::request("PUT", &format!("/v1/{path}"), &format!("X-Consul-Token: {TOKEN}\r\n"), body)
-        .into()
+    calls::responses::format_request(
+        "PUT",
+        &format!("/v1/{path}"),
+        &format!("X-Consul-Token: {TOKEN}\r\n"),
+        body,
+    )
+    .into()
 }
 
-/// Formats the disk for a single voter, and opens it with two edge lanes.
-pub(crate) fn core(setup: Setup, now: Nanos, disk: &mut impl Media) -> (Core, [Lanes; 2]) {
+/// Formats the disk for a single voter, and builds the core stages with channels for two edges.
+pub(crate) fn build_core(
+    setup: Setup,
+    now: Nanos,
+    disk: &mut impl BlockingDisk,
+) -> (CoreStages, [EdgeChannels; 2]) {
     let mut params = Params::default();
     if setup.is_quick {
         params =
             Params { segment_bytes: 3 << 20, header_slots: 10, window_batches: 4, segments: 2, ..params };
     }
-    let members = Membership::new(vec![Member::new(ME.id, ME.incarnation, Role::Voter, "127.0.0.1:7400")]);
-    quorate_journal::format(disk, CLUSTER, ME, members, BootCount(0), &params).expect("an empty disk");
-    let opened = quorate_journal::open(disk, &params, Expect::default(), 0).expect("a formatted disk");
-    let order = OrderLimits { feed_bytes: MEMORY / 64, ..OrderLimits::of(&params) };
+    let members = Membership::new(vec![Member::new(
+        LOCAL_MEMBER.id,
+        LOCAL_MEMBER.incarnation,
+        Role::Voter,
+        "127.0.0.1:7400",
+    )]);
+    quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params)
+        .expect("an empty disk");
+    let opened = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
+    let order = OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
     let mut tuning =
-        Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY / 64, ..Tuning::default() };
+        Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
-    let (core, lanes, _) = Core::new(now, opened, disk, &tuning, 2).expect("an empty log");
-    (core, lanes.try_into().unwrap_or_else(|_| unreachable!("there are two lanes")))
+    let (core, channels, _) = CoreStages::new(now, opened, disk, &tuning, 2).expect("an empty log");
+    (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two lanes")))
 }
 
-pub(crate) fn edge(origin: Origin, is_guarded: bool, passwords: Arc<etcd::Passwords>, lanes: Lanes) -> Edge {
+pub(crate) fn build_edge(
+    origin: Origin,
+    has_auth: bool,
+    passwords: Arc<etcd::PasswordWorker>,
+    channels: EdgeChannels,
+) -> Edge {
     // Probes of health checks start, but never finish.
-    let world = consul::World {
+    let hooks = consul::ProcessHooks {
         stop: || (),
         reload: || (),
         probe: drop,
         wall_ms: || 0,
-        read: |_| Err("there are no files".into()),
+        read_file: |_| Err("there are no files".into()),
     };
-    let mut catalog = consul::Config { world: Some(world), ..consul::Config::default() };
-    if is_guarded {
-        catalog.guard = "deny".parse().expect("a valid policy");
-        catalog.secrets.management = TOKEN.into();
+    let mut consul_config = consul::Config { hooks: Some(hooks), ..consul::Config::default() };
+    if has_auth {
+        consul_config.acl_mode = "deny".parse().expect("a valid policy");
+        consul_config.secrets.management = TOKEN.into();
     }
-    let keys = etcd::Config { has_v2: true, ..etcd::Config::default() };
-    let tree = zk::Config { per_address_max: 0, ..zk::Config::default() };
+    let etcd_config = etcd::Config { has_v2: true, ..etcd::Config::default() };
+    let zk_config = zk::Config { per_address_max: 0, ..zk::Config::default() };
     let doors = Doors {
         native: Some(native::Native::default()),
-        zk: Some(zk::Zk::new(origin, tree.into(), zk::Board::new(1).into())),
-        etcd: Some(etcd::Etcd::new(0, keys.into(), Arc::default(), passwords)),
-        consul: Some(consul::Consul::new(0, catalog.into())),
+        zk: Some(zk::Zk::new(origin, zk_config.into(), zk::ServerStats::new(1).into())),
+        etcd: Some(etcd::Etcd::new(0, etcd_config.into(), Arc::default(), passwords)),
+        consul: Some(consul::Consul::new(0, consul_config.into())),
         consul_dns: Some(consul_dns::Dns::new(Arc::default(), 7, || 0)),
         ..Doors::default()
     };
     let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
-    let mut edge = Edge::new(origin, account.bounds(), Limits::default(), doors, lanes);
-    edge.charge_to(account, 0);
+    let mut edge = Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, channels);
+    edge.set_account(account, 0);
     edge
 }
 
-/// The kinds and payloads of commands that grant a lease and add users. On a guarded node they also enable etcd's authentication,
-/// with permission for `USER` to read and write the keys from `a` to `z`.
-pub(crate) fn commands(is_guarded: bool) -> Vec<(u8, Vec<u8>)> {
+/// The kinds and payloads of commands that grant a lease and add users. `USER` may read and write the keys from "a" to "z". With
+/// `has_auth`, the commands also enable etcd's authentication.
+pub(crate) fn setup_commands(has_auth: bool) -> Vec<(u8, Vec<u8>)> {
     let mut out = vec![(ops::WRITE, Op::Grant(Grant { lease: LEASE, ttl_s: 60 }).encode())];
     let permission = Some(Permission { key: "a".into(), end: "z".into(), kind: 2 });
-    let acts = [
-        Act::UserAdd { name: "root".into(), hash: Vec::new() },
-        Act::UserGrant { name: "root".into(), role: "root".into() },
-        Act::UserAdd { name: USER.into(), hash: Vec::new() },
-        Act::RoleAdd { name: "a".into() },
-        Act::RoleGrant { name: "a".into(), permission },
-        Act::UserGrant { name: USER.into(), role: "a".into() },
+    let auth_ops = [
+        AuthOp::UserAdd { name: "root".into(), hash: Vec::new() },
+        AuthOp::UserGrant { name: "root".into(), role: "root".into() },
+        AuthOp::UserAdd { name: USER.into(), hash: Vec::new() },
+        AuthOp::RoleAdd { name: "a".into() },
+        AuthOp::RoleGrant { name: "a".into(), permission },
+        AuthOp::UserGrant { name: USER.into(), role: "a".into() },
     ];
-    for act in acts.into_iter().chain(is_guarded.then_some(Act::Enable { secret: [7; 32] })) {
-        out.push((ops::AUTH, act.encode()));
+    for auth_op in auth_ops.into_iter().chain(has_auth.then_some(AuthOp::Enable { secret: [7; 32] })) {
+        out.push((ops::AUTH, auth_op.encode()));
     }
     out
 }

@@ -1,12 +1,12 @@
-//! An allocator that counts the bytes which one piece of code allocates.
+//! An allocator that counts the bytes allocated by a closure.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// Allocations fail above this growth within one call of [`count`], so that a finding cannot exhaust the machine.
+/// Allocations fail above this growth within one call of [`measure`], so that a finding cannot exhaust the machine.
 const GROWTH_MAX: isize = 1 << 30;
 
-/// The change of the allocated bytes, and its highest value.
+/// The net change in allocated bytes, and its peak.
 #[derive(Clone, Copy, Default)]
 pub struct Growth {
     pub net: isize,
@@ -17,8 +17,8 @@ thread_local! {
     static GROWTH: Cell<Option<Growth>> = const { Cell::new(None) };
 }
 
-/// Runs `f`. The growth is zero unless [`Counting`] is the global allocator.
-pub fn count<T>(f: impl FnOnce() -> T) -> (T, Growth) {
+/// Runs `f` and measures its heap growth. The growth is zero unless [`CountingAllocator`] is the global allocator.
+pub fn measure<T>(f: impl FnOnce() -> T) -> (T, Growth) {
     GROWTH.set(Some(Growth::default()));
     (f(), GROWTH.take().unwrap_or_default())
 }
@@ -32,7 +32,7 @@ pub fn exclude<T>(f: impl FnOnce() -> T) -> T {
 }
 
 /// Returns false if the allocation must fail.
-fn add(bytes: isize) -> bool {
+fn try_add(bytes: isize) -> bool {
     let Some(Growth { net, peak }) = GROWTH.get() else { return true };
     let net = net.saturating_add(bytes);
     if net <= GROWTH_MAX {
@@ -41,23 +41,23 @@ fn add(bytes: isize) -> bool {
     net <= GROWTH_MAX
 }
 
-pub struct Counting;
+pub struct CountingAllocator;
 
 // SAFETY: each method either passes its arguments to the system's allocator or reports a failure. Counting does not allocate.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the same contract.
-        if add(layout.size() as isize) { unsafe { System.alloc(layout) } } else { std::ptr::null_mut() }
+        if try_add(layout.size() as isize) { unsafe { System.alloc(layout) } } else { std::ptr::null_mut() }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        add(-(layout.size() as isize));
+        try_add(-(layout.size() as isize));
         // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(block, layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let fits = add(size as isize - layout.size() as isize);
+        let fits = try_add(size as isize - layout.size() as isize);
         // SAFETY: the caller upholds the same contract.
         if fits { unsafe { System.realloc(block, layout, size) } } else { std::ptr::null_mut() }
     }

@@ -2,11 +2,11 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
-use quorate_calls::COUNTER;
-use quorate_doors::zk::wire::framed;
+use quorate_calls::COUNTER_BASE;
+use quorate_doors::zk::wire::write_frame;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
-use quorate_wire::client::Grpc;
+use quorate_wire::client::GrpcClient;
 use quorate_wire::protobuf::put_field;
 
 use crate::fixture::consul_put;
@@ -24,19 +24,21 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
     let mut keys = Vec::new();
     for (prefix, share) in PREFIXES {
         keys.push(prefix.to_owned());
-        keys.extend((COUNTER..).take(count * share / 100).map(|nth| format!("{prefix}/{nth}")));
+        keys.extend((COUNTER_BASE..).take(count * share / 100).map(|index| format!("{prefix}/{index}")));
     }
-    let (slot, mut grpc) = (0, Grpc::default());
-    let (protocol, bytes) = match protocol.writer() {
+    let (slot, mut grpc) = (0, GrpcClient::default());
+    let (protocol, bytes) = match protocol.write_protocol() {
         Protocol::Zk => (Protocol::Zk, protocol.client(false).connect(&mut Rng::new(0))),
         Protocol::Consul => (Protocol::Consul, Vec::new()),
         _ => (Protocol::Etcd, grpc.connect()),
     };
-    node.play_all([Event::Connect { slot, protocol, is_stranger: false }, Event::Bytes { slot, bytes }]);
+    node.play_all([Event::Connect { slot, protocol, is_anonymous: false }, Event::Bytes { slot, bytes }]);
     for keys in keys.chunks(if value_bytes == 0 { KEYS_PER_REQUEST } else { 1 }) {
         let mut bytes = Vec::new();
         match protocol {
-            Protocol::Zk => keys.iter().for_each(|key| framed(&mut bytes, |out| zk_create(key, &value, out))),
+            Protocol::Zk => {
+                keys.iter().for_each(|key| write_frame(&mut bytes, |out| zk_create(key, &value, out)))
+            }
             Protocol::Consul => {
                 let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{encoded}"}}}}"#);
                 bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
@@ -47,7 +49,7 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
     }
     node.play_all([Event::Close { slot }]);
     assert!(
-        node.stored().0 >= count as u64,
+        node.state_size().0 >= count as u64,
         "the node rejected the keys: {}",
         node.output[&slot].escape_ascii()
     );

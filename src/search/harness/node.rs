@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::ports::{self, Datagrams, Ended, Listener, NetEvent};
+use quorate_base::ports::{self, CloseReason, Datagrams, Listener, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
-use quorate_doors::etcd::Passwords;
-use quorate_pipeline::edge::{Edge, Lanes};
+use quorate_doors::etcd::PasswordWorker;
+use quorate_pipeline::edge::{Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
-use quorate_pipeline::node::Core;
-use quorate_pipeline::parcel::{EdgeIn, EdgeOut, Intake};
+use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
+use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stages::LastTurns;
-use quorate_realms::machine::NEWEST;
+use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_state::{Envelope, RealmId};
 
 use crate::fixture::{self, Protocol, Setup};
@@ -23,15 +23,15 @@ use crate::ports::MemoryPorts;
 /// The bytes that arrive between two turns of the edge, and the size of one receive buffer.
 pub const ROUND_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 8 << 10;
-/// The bytes of a round that an event without content takes up.
+/// The number of bytes that each event counts against `ROUND_BYTES`, at minimum.
 const EVENT_BYTES: usize = 512;
 const ROUNDS_MAX: usize = 1_000_000;
 /// The virtual time that one round takes.
-const ROUND: Nanos = Nanos(100_000);
+const ROUND_DURATION: Nanos = Nanos(100_000);
 /// The virtual time that one job of the password worker takes.
-const JOB: Nanos = Nanos(50_000_000);
+const JOB_DURATION: Nanos = Nanos(50_000_000);
 /// The generation of the connections that the node has dialled.
-const DIALLED: u32 = u32::MAX;
+const OUTBOUND_GENERATION: u32 = u32::MAX;
 
 const STAGES: [(Stage, &str); 5] = [
     (Stage::Edge, "edge"),
@@ -43,11 +43,11 @@ const STAGES: [(Stage, &str); 5] = [
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A stranger has a remote address and no certificate.
+    /// A client connects. An anonymous client has a remote address and no certificate.
     Connect {
         slot: u32,
         protocol: Protocol,
-        is_stranger: bool,
+        is_anonymous: bool,
     },
     ConnectPeer {
         slot: u32,
@@ -85,7 +85,7 @@ pub struct Turn {
     pub cpu: Duration,
     /// The work that the stage counted, in the unit of `quorate_base::work`.
     pub work: usize,
-    /// The most bytes that the node had allocated during the turn, beyond those of its initial state.
+    /// The node's peak allocation during the turn, in bytes, excluding its initial state.
     pub peak: usize,
     /// Whether committed writes were waiting for the apply stage when the turn began.
     pub has_backlog: bool,
@@ -93,7 +93,7 @@ pub struct Turn {
 
 impl std::fmt::Display for Turn {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let budgets = self.work as f64 / quorate_base::work::TURN as f64;
+        let budgets = self.work as f64 / quorate_base::work::TURN_BUDGET as f64;
         write!(
             f,
             "{} turn of {:.1} ms, counted as {budgets:.2} budgets",
@@ -104,55 +104,55 @@ impl std::fmt::Display for Turn {
 }
 
 pub struct Node {
-    pub(crate) core: Core,
+    pub(crate) core: CoreStages,
     edge: Edge,
-    passwords: Arc<Passwords>,
+    passwords: Arc<PasswordWorker>,
     /// When the password worker finishes its current job.
-    job_ends: Option<Nanos>,
+    job_ends_at: Option<Nanos>,
     pub(crate) ports: MemoryPorts,
-    /// A second edge lane, on which the harness submits commands of its own.
-    pub(crate) lanes: Lanes,
+    /// The channels of a second edge, on which the harness submits its own commands.
+    pub(crate) channels: EdgeChannels,
     origin: Origin,
     submitted: u64,
-    answered: u64,
+    completed: u64,
     generation: u32,
     allocated: isize,
     /// The last reading of the CPU clock, if turns are timed.
     clock: Option<Duration>,
     pub(crate) stalled: BTreeSet<ConnId>,
-    /// Events that the edge has not received, each with the number of its bytes that it has.
+    /// Events not yet delivered to the edge, each with the number of its bytes delivered so far.
     input: VecDeque<(Event, usize)>,
-    /// The beginning of each connection's output. Clients need only greetings and new ids.
+    /// The beginning of each connection's output. Clients need only handshake responses and new ids.
     pub output: BTreeMap<u32, Vec<u8>>,
 }
 
 impl Node {
     pub fn new(setup: Setup) -> Node {
-        Node::with_edge(setup, |_, origin, passwords, lanes| {
-            fixture::edge(origin, setup.is_guarded, passwords, lanes)
+        Node::with_edge(setup, |_, origin, passwords, channels| {
+            fixture::build_edge(origin, setup.has_auth, passwords, channels)
         })
     }
 
     pub(crate) fn with_edge(
         setup: Setup,
-        edge: impl FnOnce(&Core, Origin, Arc<Passwords>, Lanes) -> Edge,
+        edge: impl FnOnce(&CoreStages, Origin, Arc<PasswordWorker>, EdgeChannels) -> Edge,
     ) -> Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
-        let (core, [front, lanes]) = fixture::core(setup, ports.now, &mut ports);
-        let [first, origin] =
-            [0, 1].map(|lane| Origin::new(fixture::ME.id, lane, core.order.replica().boot()));
-        let passwords = Arc::new(Passwords::new(fixture::PASSWORD_COST, 1));
+        let (core, [edge_channels, channels]) = fixture::build_core(setup, ports.now, &mut ports);
+        let [edge_origin, origin] =
+            [0, 1].map(|edge_id| Origin::new(fixture::LOCAL_MEMBER.id, edge_id, core.order.replica().boot()));
+        let passwords = Arc::new(PasswordWorker::new(fixture::PASSWORD_COST, 1));
         let mut node = Node {
-            edge: edge(&core, first, passwords.clone(), front),
+            edge: edge(&core, edge_origin, passwords.clone(), edge_channels),
             core,
             passwords,
-            job_ends: None,
+            job_ends_at: None,
             ports,
-            lanes,
+            channels,
             origin,
             submitted: 0,
-            answered: 0,
+            completed: 0,
             generation: 1,
             allocated: 0,
             clock: (!setup.is_quick).then_some(Duration::ZERO),
@@ -160,9 +160,9 @@ impl Node {
             input: VecDeque::new(),
             output: BTreeMap::new(),
         };
-        node.core.apply.skip_reads(vec![node.edge.abandoned()]);
-        node.run_until("reach the newest feature level", |node| node.core.order.level() == NEWEST);
-        node.commit(RealmId::Kv, &fixture::commands(setup.is_guarded));
+        node.core.apply.set_abandoned_reads(vec![node.edge.abandoned_reads()]);
+        node.run_until("reach the newest feature level", |node| node.core.order.level() == ADVERTISED_LEVEL);
+        node.commit(RealmId::Kv, &fixture::setup_commands(setup.has_auth));
         if let Some((protocol, count)) = setup.keys {
             crate::keys::write(&mut node, protocol, count, setup.value_bytes);
         }
@@ -172,12 +172,12 @@ impl Node {
         node
     }
 
-    /// The records and the bytes of the state.
-    pub fn stored(&self) -> (u64, u64) {
+    /// The size of the state, in records and in bytes.
+    pub fn state_size(&self) -> (u64, u64) {
         self.core.apply.machine().size()
     }
 
-    /// The bytes that the node has allocated beyond those of its initial state.
+    /// The bytes that the node has allocated, excluding its initial state.
     pub fn allocated(&self) -> usize {
         self.allocated.max(0) as usize
     }
@@ -196,13 +196,13 @@ impl Node {
     }
 
     pub fn is_open(&self, slot: u32) -> bool {
-        self.edge.has(self.conn(slot))
+        self.edge.has_connection(self.conn(slot))
     }
 
-    /// Queues a network event, or runs the stages. A run ends early when `may_continue`, which sees each turn, returns false.
-    pub fn play(&mut self, event: Event, mut may_continue: impl FnMut(Turn) -> bool) {
+    /// Queues a network event, or runs the stages. A run ends early when `should_continue`, which sees each turn, returns false.
+    pub fn play(&mut self, event: Event, mut should_continue: impl FnMut(Turn) -> bool) {
         match event {
-            Event::Run { millis } => self.run(Nanos::from_millis(millis.into()), &mut may_continue),
+            Event::Run { millis } => self.run(Nanos::from_millis(millis.into()), &mut should_continue),
             _ => self.input.push_back((event, 0)),
         }
     }
@@ -213,16 +213,21 @@ impl Node {
     }
 
     /// Submits commands, given by kind and payload. Panics unless the node applies them.
-    pub(crate) fn commit(&mut self, realm: RealmId, all: &[(u8, Vec<u8>)]) {
-        let (origin, first, mut commands) = (self.origin, self.submitted + 1, Vec::new());
-        for (sequence, (kind, payload)) in (first..).zip(all) {
+    pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
+        let (origin, first_sequence, mut commands) = (self.origin, self.submitted + 1, Vec::new());
+        for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
             let envelope =
                 Envelope { realm: realm as u8, kind: *kind, origin, sequence, ..Envelope::default() };
             envelope.write(payload, &mut commands);
             self.submitted = sequence;
         }
-        self.lanes.to_order.send(EdgeIn::Intake(Intake { origin, first, count: all.len() as u32, commands }));
-        self.run_until("apply a write", |node| node.answered == node.submitted);
+        self.channels.to_order.send(EdgeIn::Proposals(Proposals {
+            origin,
+            first_sequence,
+            count: payloads.len() as u32,
+            commands,
+        }));
+        self.run_until("apply a write", |node| node.completed == node.submitted);
     }
 
     fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Node) -> bool) {
@@ -230,7 +235,7 @@ impl Node {
             self.play(Event::Run { millis }, |_| true);
             is_reached(self)
         });
-        assert!(has_succeeded, "the node does not {goal}: {}", self.core.doing());
+        assert!(has_succeeded, "the node does not {goal}: {}", self.core.describe_progress());
     }
 
     fn conn(&self, slot: u32) -> ConnId {
@@ -238,41 +243,42 @@ impl Node {
     }
 
     /// Runs rounds until the time has passed and all stages are idle.
-    fn run(&mut self, span: Nanos, may_continue: &mut dyn FnMut(Turn) -> bool) {
-        let end = self.ports.now.plus(span);
+    fn run(&mut self, duration: Nanos, should_continue: &mut dyn FnMut(Turn) -> bool) {
+        let end = self.ports.now.plus(duration);
         for _ in 0..ROUNDS_MAX {
-            self.ports.now = self.ports.now.plus(ROUND);
-            let Some(next) = self.round(may_continue) else { return };
-            if self.job_ends.is_none() && next > end.max(self.ports.now.plus(ROUND)) {
+            self.ports.now = self.ports.now.plus(ROUND_DURATION);
+            let Some(next) = self.round(should_continue) else { return };
+            if self.job_ends_at.is_none() && next > end.max(self.ports.now.plus(ROUND_DURATION)) {
                 self.ports.now = self.ports.now.max(end);
                 return;
             }
             self.ports.now = self.ports.now.max(next);
         }
-        panic!("the node never becomes idle: {}", self.core.doing());
+        panic!("the node never becomes idle: {}", self.core.describe_progress());
     }
 
     /// Returns the time at which the next round is due, or `None` if the run must end.
-    fn round(&mut self, may_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
+    fn round(&mut self, should_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
         let (now, events, mut next) = (self.ports.now, self.next_events(), ports::Turn::IDLE);
         self.lap();
-        if self.job_ends.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
-            may_continue(self.measure("passwords", |node| _ = node.passwords.work())).then_some(())?;
+        if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
+            should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job()))
+                .then_some(())?;
             self.core.last_turns = LastTurns::default();
         }
         for (stage, name) in STAGES {
-            let turn = self.measure(name, |node| next = next.and(node.turn(stage, &events)));
-            may_continue(turn).then_some(())?;
+            let turn = self.measure(name, |node| next = next.merge(node.turn(stage, &events)));
+            should_continue(turn).then_some(())?;
         }
-        if let Some(why) = self.core.order.halted() {
-            panic!("the node halted: {why}");
+        if let Some(error) = self.core.order.halt_reason() {
+            panic!("the node halted: {error}");
         }
         if self.passwords.has_tasks() {
-            next.deadline = next.deadline.min(*self.job_ends.get_or_insert(now.plus(JOB)));
+            next.deadline = next.deadline.min(*self.job_ends_at.get_or_insert(now.plus(JOB_DURATION)));
         }
-        let is_busy = next.again
-            || self.edge.has_news()
-            || self.core.order.pending()
+        let is_busy = next.has_more_work
+            || self.edge.has_work()
+            || self.core.order.has_pending_messages()
             || !(self.ports.completions.is_empty() && self.ports.dials.is_empty())
             || self.ports.sends.iter().any(|(conn, _)| !self.stalled.contains(conn))
             || self.input.iter().any(|(event, _)| !self.is_paused(event));
@@ -287,12 +293,12 @@ impl Node {
     }
 
     fn measure(&mut self, stage: &'static str, f: impl FnOnce(&mut Node)) -> Turn {
-        let work = |node: &Node| node.edge.work() + node.core.apply.work();
-        let (before, has_backlog) = (work(self), self.has_backlog());
-        let ((), growth) = heap::count(|| f(self));
+        let work = |node: &Node| node.edge.total_work() + node.core.apply.total_work();
+        let (work_before, has_backlog) = (work(self), self.has_backlog());
+        let ((), growth) = heap::measure(|| f(self));
         let peak = (self.allocated + growth.peak).max(0) as usize;
         self.allocated += growth.net;
-        Turn { stage, cpu: self.lap(), work: work(self) - before, peak, has_backlog }
+        Turn { stage, cpu: self.lap(), work: work(self) - work_before, peak, has_backlog }
     }
 
     fn turn(&mut self, stage: Stage, events: &[Event]) -> ports::Turn {
@@ -301,10 +307,11 @@ impl Node {
             Stage::Edge => {
                 self.complete_sends();
                 events.iter().for_each(|event| self.deliver(event));
-                while let Some(parcel) = self.lanes.from_apply.take().or_else(|| self.lanes.from_order.take())
+                while let Some(message) =
+                    self.channels.from_apply.try_recv().or_else(|| self.channels.from_order.try_recv())
                 {
-                    if let EdgeOut::Outcomes(outcomes) = parcel {
-                        self.answered += outcomes.items.len() as u64;
+                    if let EdgeOut::Outcomes(outcomes) = message {
+                        self.completed += outcomes.items.len() as u64;
                     }
                 }
             }
@@ -315,13 +322,13 @@ impl Node {
             }
             Stage::Peer => {
                 for (token, _) in std::mem::take(&mut self.ports.dials) {
-                    let conn = ConnId { slot: token as u32, generation: DIALLED };
-                    self.on_net(NetEvent::Dialled { token, conn, by: None });
+                    let conn = ConnId { slot: token as u32, generation: OUTBOUND_GENERATION };
+                    self.on_net(NetEvent::Dialled { token, conn, identity: None });
                 }
             }
             Stage::Order | Stage::Apply => {}
         }
-        self.core.stages(Some(&mut self.edge)).of(&[stage]).round(now, &mut self.ports)
+        self.core.stages(Some(&mut self.edge)).retain(&[stage]).run_round(now, &mut self.ports)
     }
 
     fn is_paused(&self, event: &Event) -> bool {
@@ -330,23 +337,23 @@ impl Node {
 
     /// Takes one round's share of the input. Bytes for paused connections stay in the queue.
     fn next_events(&mut self) -> Vec<Event> {
-        let (mut events, mut left, mut at) = (Vec::new(), ROUND_BYTES, 0);
-        while left > 0 && at < self.input.len() {
-            if self.is_paused(&self.input[at].0) {
-                at += 1;
+        let (mut events, mut remaining, mut index) = (Vec::new(), ROUND_BYTES, 0);
+        while remaining > 0 && index < self.input.len() {
+            if self.is_paused(&self.input[index].0) {
+                index += 1;
                 continue;
             }
-            if let (Event::Bytes { slot, bytes }, done) = &mut self.input[at] {
-                let piece = &bytes[*done..bytes.len().min(*done + BUFFER_BYTES)];
-                events.push(Event::Bytes { slot: *slot, bytes: piece.into() });
-                left = left.saturating_sub(piece.len().max(EVENT_BYTES));
-                *done += piece.len();
-                if *done == bytes.len() {
-                    self.input.remove(at);
+            if let (Event::Bytes { slot, bytes }, offset) = &mut self.input[index] {
+                let chunk = &bytes[*offset..bytes.len().min(*offset + BUFFER_BYTES)];
+                events.push(Event::Bytes { slot: *slot, bytes: chunk.into() });
+                remaining = remaining.saturating_sub(chunk.len().max(EVENT_BYTES));
+                *offset += chunk.len();
+                if *offset == bytes.len() {
+                    self.input.remove(index);
                 }
             } else {
-                events.extend(self.input.remove(at).map(|(event, _)| event));
-                left = left.saturating_sub(EVENT_BYTES);
+                events.extend(self.input.remove(index).map(|(event, _)| event));
+                remaining = remaining.saturating_sub(EVENT_BYTES);
             }
         }
         events
@@ -355,26 +362,34 @@ impl Node {
     fn deliver(&mut self, event: &Event) {
         let (local, mut datagrams) = (SocketAddr::from(([127, 0, 0, 1], 9)), Datagrams::default());
         let event = match *event {
-            Event::Connect { slot, protocol, is_stranger } => {
+            Event::Connect { slot, protocol, is_anonymous } => {
                 let identity = Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };
-                let (from, by) = match is_stranger {
+                let (from, peer_identity) = match is_anonymous {
                     true => (SocketAddr::from(([192, 0, 2, slot as u8], 9)), None),
                     false => (local, Some(identity.into())),
                 };
-                NetEvent::Accepted { conn: self.conn(slot), at: protocol.listener(), from, by }
+                NetEvent::Accepted {
+                    conn: self.conn(slot),
+                    listener: protocol.listener(),
+                    from,
+                    identity: peer_identity,
+                }
             }
-            Event::ConnectPeer { slot } => {
-                NetEvent::Accepted { conn: self.conn(slot), at: Listener::PEERS, from: local, by: None }
-            }
+            Event::ConnectPeer { slot } => NetEvent::Accepted {
+                conn: self.conn(slot),
+                listener: Listener::PEERS,
+                from: local,
+                identity: None,
+            },
             Event::Bytes { slot, ref bytes } => NetEvent::Bytes { conn: self.conn(slot), bytes },
             Event::Stall { slot } => {
                 self.stalled.insert(self.conn(slot));
                 return;
             }
-            Event::Close { slot } => NetEvent::Ended { conn: self.conn(slot), why: Ended::Closed },
+            Event::Close { slot } => NetEvent::Closed { conn: self.conn(slot), reason: CloseReason::Closed },
             Event::Datagram(ref bytes) => {
                 datagrams.push(local, |out| out.extend_from_slice(bytes));
-                NetEvent::Datagrams { at: Protocol::Dns.listener(), all: &datagrams }
+                NetEvent::Datagrams { listener: Protocol::Dns.listener(), datagrams: &datagrams }
             }
             Event::Run { .. } => unreachable!("runs are not queued"),
         };
@@ -387,13 +402,13 @@ impl Node {
 
     fn complete_sends(&mut self) {
         for (conn, mut buffer) in std::mem::take(&mut self.ports.sends) {
-            if self.stalled.contains(&conn) && self.edge.has(conn) {
+            if self.stalled.contains(&conn) && self.edge.has_connection(conn) {
                 self.ports.sends.push((conn, buffer));
                 continue;
             }
             heap::exclude(|| {
-                let kept = self.output.entry(conn.slot).or_default();
-                kept.extend_from_slice(&buffer[..buffer.len().min(BUFFER_BYTES - kept.len())]);
+                let output = self.output.entry(conn.slot).or_default();
+                output.extend_from_slice(&buffer[..buffer.len().min(BUFFER_BYTES - output.len())]);
             });
             buffer.clear();
             self.on_net(NetEvent::Sent { conn, buffer });

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use quorate_base::ports::{Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Media, Net};
+use quorate_base::ports::{BlockingDisk, Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Net};
 use quorate_base::{Block, BlockMut, ConnId, Nanos, PAGE};
-use quorate_pipeline::station::Ports;
+use quorate_pipeline::stage_group::Ports;
 
 use crate::heap;
 
@@ -25,7 +25,7 @@ pub struct MemoryPorts {
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
     lengths: BTreeMap<File, u64>,
-    /// By file and offset. They do not count as memory of the node.
+    /// The file contents, by file and offset. These pages do not count as the node's memory.
     pages: BTreeMap<(File, u64), Box<[u8]>>,
 }
 
@@ -34,10 +34,10 @@ impl MemoryPorts {
         self.lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
         let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
         // Most of a new log is zeros. Storing them would slow down every fork of the cost search.
-        for (at, page) in pages {
+        for (page_offset, page) in pages {
             heap::exclude(|| match page == [0; PAGE] {
-                true => drop(self.pages.remove(&(file, at))),
-                false => drop(self.pages.insert((file, at), page.into())),
+                true => drop(self.pages.remove(&(file, page_offset))),
+                false => drop(self.pages.insert((file, page_offset), page.into())),
             });
         }
     }
@@ -72,11 +72,11 @@ impl Net for MemoryPorts {
         self.dials.push((token, to));
     }
 
-    fn send_datagrams(&mut self, at: Listener, all: &Datagrams) {
-        if at != quorate_doors::consul_dns::LISTENER {
-            self.upstream_query = all.iter().last().map(|(_, bytes)| (at, bytes.into()));
+    fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
+        if listener != quorate_doors::consul_dns::LISTENER {
+            self.upstream_query = datagrams.iter().last().map(|(_, bytes)| (listener, bytes.into()));
         }
-        self.sent_bytes += all.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
+        self.sent_bytes += datagrams.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
     }
 }
 
@@ -91,44 +91,44 @@ impl Disk for MemoryPorts {
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
         let mut block = BlockMut::zeroed(len);
-        let result = Media::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
+        let result = BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
         self.completions.push(DiskEvent::Read { token, result });
     }
 
     fn create(&mut self, token: u64, file: File, len: u64) {
-        let result = Media::create(self, file, len);
+        let result = BlockingDisk::create(self, file, len);
         self.completions.push(DiskEvent::Created { token, result });
     }
 
-    fn end(&mut self, token: u64, file: File, len: u64) {
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.erase(file, len..u64::MAX);
         self.lengths.insert(file, len);
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
-    fn release(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
         ranges.into_iter().for_each(|range| self.erase(file, range));
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
     fn remove(&mut self, token: u64, file: File) {
-        let result = Media::remove(self, file);
+        let result = BlockingDisk::remove(self, file);
         self.completions.push(DiskEvent::Removed { token, result });
     }
 }
 
-impl Media for MemoryPorts {
+impl BlockingDisk for MemoryPorts {
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
         Ok(self.lengths.clone().into_iter().collect())
     }
 
-    fn read(&mut self, file: File, offset: u64, into: &mut [u8]) -> Result<(), DiskFault> {
-        if self.lengths.get(&file).is_none_or(|length| offset + into.len() as u64 > *length) {
+    fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        if self.lengths.get(&file).is_none_or(|length| offset + buf.len() as u64 > *length) {
             return Err(DiskFault { operation: "read", file, offset, reason: "beyond the end".into() });
         }
-        into.fill(0);
-        for ((_, at), page) in self.pages.range((file, offset)..(file, offset + into.len() as u64)) {
-            into[(at - offset) as usize..][..PAGE].copy_from_slice(page);
+        buf.fill(0);
+        for ((_, page_offset), page) in self.pages.range((file, offset)..(file, offset + buf.len() as u64)) {
+            buf[(page_offset - offset) as usize..][..PAGE].copy_from_slice(page);
         }
         Ok(())
     }

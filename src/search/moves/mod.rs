@@ -1,4 +1,4 @@
-//! Simulates a live move under faults. A second simulated cluster plays etcd through its etcd door, byte by byte.
+//! Simulates a live move under faults. A second simulated cluster acts as the source etcd, through its etcd door.
 
 mod clients;
 mod movers;
@@ -13,22 +13,22 @@ use movers::Movers;
 use oracle::Oracle;
 use quorate_base::planted::Bug;
 use quorate_base::{Nanos, Rng};
-use quorate_mover::Order;
-use quorate_realms::kv::source::{Phase, Source};
+use quorate_mover::MoveCommand;
+use quorate_realms::kv::move_state::{MoveState, Phase};
 
-use crate::cluster::simulated::Simulated;
-use crate::cluster::{Cluster, FOUNDERS, Settings};
+use crate::cluster::simulated::SimCluster;
+use crate::cluster::{Cluster, INITIAL_NODES, Settings};
 use crate::{on_new_thread, parse_bug};
 
-/// The two clusters.
-const OLD: usize = 0;
-const NEW: usize = 1;
+/// Indexes into `World::clusters`.
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
 
-/// The time with faults, and the limit for each step afterwards.
-const STORM: Nanos = Nanos(30_000_000_000);
-const PATIENCE: Nanos = Nanos(40_000_000_000);
-const SWITCH: Order =
-    Order::Switch { leaves_clients: true, is_port_closed: false, pause_max: Order::PAUSE_MAX };
+/// The duration of the fault phase. `TIMEOUT` limits each step after it.
+const FAULT_DURATION: Nanos = Nanos(30_000_000_000);
+const TIMEOUT: Nanos = Nanos(40_000_000_000);
+const SWITCH: MoveCommand =
+    MoveCommand::Switch { leave_clients: true, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -38,7 +38,7 @@ pub struct Args {
     /// The number of worlds.
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Print orders, faults and phases.
+    /// Print commands, faults and phases.
     #[arg(long)]
     trace: bool,
     /// Plant this bug in the server. Needs a build with the feature `planted`.
@@ -46,16 +46,16 @@ pub struct Args {
     bug: Option<Bug>,
 }
 
-/// How often each thing has happened.
-type Tally = BTreeMap<String, u64>;
+/// Event counts by label.
+type Stats = BTreeMap<String, u64>;
 
 pub fn run(args: &Args) -> Result<(), String> {
-    let mut tally = Tally::new();
+    let mut stats = Stats::new();
     for seed in args.seed..args.seed + args.seeds {
-        let result = on_new_thread(args.bug, || World::new(seed, args.trace, &mut tally)?.run());
-        result.map_err(|why| format!("{why}\n  to repeat the run, pass --seed {seed} --trace"))?;
+        let result = on_new_thread(args.bug, || World::new(seed, args.trace, &mut stats)?.run());
+        result.map_err(|error| format!("{error}\n  to repeat the run, pass --seed {seed} --trace"))?;
     }
-    tally.iter().for_each(|(what, count)| println!("{count:>9} {what}"));
+    stats.iter().for_each(|(label, count)| println!("{count:>9} {label}"));
     println!("no violation in {} worlds", args.seeds);
     Ok(())
 }
@@ -67,231 +67,243 @@ enum Fault {
         node: u8,
     },
     KillBoth {
-        old: u8,
-        new: u8,
+        source: u8,
+        target: u8,
     },
-    /// The node loses its peers, but its mover still reaches the old cluster.
+    /// The node is partitioned from its peers, but its mover still reaches the source.
     Isolate(u8),
-    /// The node is isolated, and its mover stands still. It continues where it was.
+    /// The node is partitioned, and its mover is paused until the fault ends.
     Freeze(u8),
-    /// Connections to the old cluster end, and new ones are refused.
-    Cut,
-    /// Bytes between the clusters wait for this many milliseconds.
+    /// Connections to the source are closed, and new connections fail.
+    Disconnect,
+    /// Traffic between the clusters is delayed by this many milliseconds.
     Delay(u64),
-    /// One response of a watch is lost.
-    Gap,
+    /// One watch response is lost.
+    DropWatchEvent,
 }
 
 struct World<'a> {
     rng: Rng,
     now: Nanos,
-    sides: [Simulated; 2],
+    clusters: [SimCluster; 2],
     movers: Movers,
     clients: Vec<Client>,
     oracle: Oracle,
-    /// The current fault and its end, and the earliest time for the next one.
+    /// The active fault and its end time.
     fault: Option<(Fault, Nanos)>,
-    calm_until: Nanos,
+    next_fault_at: Nanos,
     phase: Phase,
-    traces: bool,
-    tally: &'a mut Tally,
+    is_tracing: bool,
+    stats: &'a mut Stats,
 }
 
 impl<'a> World<'a> {
-    fn new(seed: u64, traces: bool, tally: &'a mut Tally) -> Result<World<'a>, String> {
+    fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>, String> {
         let mut rng = Rng::new(seed);
         let settings = Settings {
-            doors: "etcd = \"127.0.0.1:2379\"".into(),
+            doors_toml: "etcd = \"127.0.0.1:2379\"".into(),
             files: Vec::new(),
             peer_secret: "s".repeat(32),
         };
-        let sides =
-            [Simulated::new(settings.clone(), rng.next_u64())?, Simulated::moving(settings, rng.next_u64())?];
-        let (movers, clients) = (Movers::new(&sides[NEW]), clients::all(&mut rng));
+        let clusters = [
+            SimCluster::new(settings.clone(), rng.next_u64())?,
+            SimCluster::with_movers(settings, rng.next_u64())?,
+        ];
+        let (movers, clients) = (Movers::new(&clusters[TARGET]), clients::create_all(&mut rng));
         let (now, oracle, phase) = (Nanos(0), Oracle::default(), Phase::None);
         Ok(World {
             rng,
             now,
-            sides,
+            clusters,
             movers,
             clients,
             oracle,
             fault: None,
-            calm_until: now,
+            next_fault_at: now,
             phase,
-            traces,
-            tally,
+            is_tracing,
+            stats,
         })
     }
 
-    fn note(&mut self, what: String, detail: impl std::fmt::Debug) {
-        if self.traces {
-            println!("{:>6} ms  {what} {detail:?}", self.now.as_millis());
+    fn record(&mut self, label: String, detail: impl std::fmt::Debug) {
+        if self.is_tracing {
+            println!("{:>6} ms  {label} {detail:?}", self.now.as_millis());
         }
-        *self.tally.entry(what).or_default() += 1;
+        *self.stats.entry(label).or_default() += 1;
     }
 
-    fn source(&self) -> &Source {
-        self.sides[NEW].newest().kv().source()
+    fn move_state(&self) -> &MoveState {
+        self.clusters[TARGET].newest_state().kv().move_state()
     }
 
-    /// Lets one millisecond pass.
+    /// Advances the simulation by one millisecond.
     fn step(&mut self) -> Result<(), String> {
         self.now = self.now.plus(Nanos::from_millis(1));
-        self.sides.iter_mut().try_for_each(|side| side.wait(Duration::from_millis(1)))?;
-        let at = |why: String| format!("after {} ms: {why}", self.now.as_millis());
-        self.oracle.look(&self.sides).map_err(at)?;
-        self.movers.step(self.now, &mut self.sides);
+        self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
+        let with_time = |error: String| format!("after {} ms: {error}", self.now.as_millis());
+        self.oracle.check(&self.clusters).map_err(with_time)?;
+        self.movers.step(self.now, &mut self.clusters);
         for client in &mut self.clients {
-            client.step(self.now, &mut self.sides, &mut self.oracle).map_err(at)?;
+            client.step(self.now, &mut self.clusters, &mut self.oracle).map_err(with_time)?;
         }
-        let phase = self.source().phase;
+        let phase = self.move_state().phase;
         if std::mem::replace(&mut self.phase, phase) != phase {
-            self.note(format!("times in the phase {phase:?}"), self.sides[NEW].newest().kv().revision());
+            self.record(
+                format!("times in the phase {phase:?}"),
+                self.clusters[TARGET].newest_state().kv().revision(),
+            );
         }
         Ok(())
     }
 
-    fn order(&mut self, order: Order) {
-        if self.movers.order(order) && self.traces {
-            println!("{:>6} ms  {order:?}", self.now.as_millis());
+    fn send_command(&mut self, command: MoveCommand) {
+        if self.movers.send_command(command) && self.is_tracing {
+            println!("{:>6} ms  {command:?}", self.now.as_millis());
         }
     }
 
-    /// The order that leads to the next phase.
-    fn next_order(&self) -> Order {
+    /// The command that advances the move to its next phase.
+    fn next_command(&self) -> MoveCommand {
         match self.phase {
             Phase::Following => SWITCH,
-            Phase::Leading => Order::BACK,
-            _ => Order::Start { again: false },
+            Phase::Leading => MoveCommand::BACK,
+            _ => MoveCommand::Start { restart: false },
         }
     }
 
     fn run(mut self) -> Result<(), String> {
-        let mut order_at = Nanos::from_millis(2500);
-        while self.now < STORM || self.fault.is_some() {
+        let mut next_command_at = Nanos::from_millis(2500);
+        while self.now < FAULT_DURATION || self.fault.is_some() {
             self.step()?;
-            if self.now >= order_at {
-                let order = match self.rng.below(20) {
-                    0 => Order::Rehearse,
-                    1 => Order::Start { again: true },
-                    2 => Order::Compare { one_in: 2 },
-                    _ => self.next_order(),
+            if self.now >= next_command_at {
+                let command = match self.rng.below(20) {
+                    0 => MoveCommand::Rehearse,
+                    1 => MoveCommand::Start { restart: true },
+                    2 => MoveCommand::Compare { sample_interval: 2 },
+                    _ => self.next_command(),
                 };
-                self.order(order);
-                let rest = *self.rng.pick(&[300, 1000, 3000, 12_000]);
-                order_at = self.now.plus(Nanos::from_millis(self.rng.between(1, rest)));
+                self.send_command(command);
+                let max_pause_ms = *self.rng.pick(&[300, 1000, 3000, 12_000]);
+                next_command_at = self.now.plus(Nanos::from_millis(self.rng.between(1, max_pause_ms)));
             }
-            self.disturb()?;
+            self.update_faults()?;
         }
-        // Without faults, the move must go on from any phase, in both directions.
+        // Without faults, the move must make progress from any phase, in both directions.
         for phase in [Phase::Following, Phase::Leading, Phase::Following] {
-            self.reach(&format!("the phase {phase:?}"), |world| world.phase == phase, World::next_order)?;
+            self.run_until(
+                &format!("the phase {phase:?}"),
+                |world| world.phase == phase,
+                World::next_command,
+            )?;
         }
         self.clients.iter_mut().for_each(Client::stop);
-        let is_over = |world: &World<'_>| {
-            let [old, new] = world.sides.each_ref().map(|side| side.newest().kv());
-            (old.counts().1, new.counts().1, old.revision()) == (0, 0, new.revision())
-                && world.source().proof.is_some()
-                && !old.has_users()
+        let is_finished = |world: &World<'_>| {
+            let [source, target] = world.clusters.each_ref().map(|cluster| cluster.newest_state().kv());
+            (source.counts().1, target.counts().1, source.revision()) == (0, 0, target.revision())
+                && world.move_state().verification.is_some()
+                && !source.is_auth_enabled()
         };
-        self.reach("the end of all leases, and of the seal", is_over, |_| Order::Check)?;
-        let comparison = self.sides[NEW].newest().kv().comparison();
+        self.run_until("the end of all leases, and of the seal", is_finished, |_| MoveCommand::Check)?;
+        let comparison = self.clusters[TARGET].newest_state().kv().comparison();
         if let Some(difference) = comparison.differences.first() {
             return Err(format!("a sampled read differs: {difference}"));
         }
-        for (what, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)]) {
-            *self.tally.entry(what.into()).or_default() += count;
+        for (label, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)])
+        {
+            *self.stats.entry(label.into()).or_default() += count;
         }
-        let nodes: Vec<u8> = (1..=FOUNDERS).collect();
-        let digests = self.sides[NEW].digests(&nodes)?;
+        let nodes: Vec<u8> = (1..=INITIAL_NODES).collect();
+        let digests = self.clusters[TARGET].digests(&nodes)?;
         if digests.iter().any(|digest| *digest != digests[0]) {
             return Err("the members' digests differ".into());
         }
         let outage = *self.rng.pick(&restore::Outage::ALL);
-        self.restore_old(outage)
+        self.restore_source(outage)
     }
 
-    /// Repeats an order until the goal is reached.
-    fn reach(
+    /// Repeats a command until the goal is reached.
+    fn run_until(
         &mut self,
         goal: &str,
         is_reached: impl Fn(&Self) -> bool,
-        order: impl Fn(&Self) -> Order,
+        command: impl Fn(&Self) -> MoveCommand,
     ) -> Result<(), String> {
-        let end = self.now.plus(PATIENCE);
+        let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
-            if self.now > end {
+            if self.now > deadline {
                 return Err(format!("{goal} is not reached without faults: {:#}", self.movers.report()));
             }
             if self.now.as_millis().is_multiple_of(500) {
-                self.order(order(self));
+                self.send_command(command(self));
             }
             self.step()?;
         }
         Ok(())
     }
 
-    /// Begins and ends faults, one at a time. The short phases get their share of them.
-    fn disturb(&mut self) -> Result<(), String> {
-        if let Some((fault, _)) = self.fault.take_if(|(_, end)| *end <= self.now) {
-            self.calm_until = self.now.plus(Nanos::from_millis(2000));
-            return self.set(fault, false);
+    /// Starts and ends faults, one at a time. The fault rate is higher in short phases, so that they are covered too.
+    fn update_faults(&mut self) -> Result<(), String> {
+        if let Some((fault, _)) = self.fault.take_if(|(_, deadline)| *deadline <= self.now) {
+            self.next_fault_at = self.now.plus(Nanos::from_millis(2000));
+            return self.set_fault(fault, false);
         }
-        let is_brief = matches!(self.phase, Phase::Loading | Phase::Fencing | Phase::Returning);
+        let is_short_phase = matches!(self.phase, Phase::Loading | Phase::Fencing | Phase::Returning);
         if self.fault.is_some()
-            || self.now < self.calm_until
-            || !self.rng.chance(if is_brief { 0.03 } else { 0.0004 })
+            || self.now < self.next_fault_at
+            || !self.rng.chance(if is_short_phase { 0.03 } else { 0.0004 })
         {
             return Ok(());
         }
-        let [old, new] = [OLD, NEW].map(|side| match self.sides[side].leader() {
+        let [source, target] = [SOURCE, TARGET].map(|side| match self.clusters[side].leader() {
             Some(leader) if self.rng.chance(0.8) => leader,
-            _ => self.rng.between(1, FOUNDERS.into()) as u8,
+            _ => self.rng.between(1, INITIAL_NODES.into()) as u8,
         });
         let faults = [
-            Fault::Kill { side: OLD, node: old },
-            Fault::Kill { side: NEW, node: new },
-            Fault::KillBoth { old, new },
-            Fault::Isolate(new),
-            Fault::Freeze(new),
-            Fault::Cut,
+            Fault::Kill { side: SOURCE, node: source },
+            Fault::Kill { side: TARGET, node: target },
+            Fault::KillBoth { source, target },
+            Fault::Isolate(target),
+            Fault::Freeze(target),
+            Fault::Disconnect,
             Fault::Delay(200),
             Fault::Delay(900),
-            Fault::Gap,
+            Fault::DropWatchEvent,
         ];
         let fault = *self.rng.pick(&faults);
-        // A longer loss of the link lets leases expire on the old cluster, which closes the way back by design.
-        let is_harmless = matches!(fault, Fault::Cut) && self.phase == Phase::Following;
-        let span = self.rng.between(100, if is_harmless { 6000 } else { 2500 });
-        self.fault = Some((fault, self.now.plus(Nanos::from_millis(span))));
-        self.note(format!("faults in the phase {:?}", self.phase), (fault, span));
-        self.set(fault, true)
+        // A longer outage lets leases expire on the source, which by design prevents switching back.
+        let is_harmless = matches!(fault, Fault::Disconnect) && self.phase == Phase::Following;
+        let duration_ms = self.rng.between(100, if is_harmless { 6000 } else { 2500 });
+        self.fault = Some((fault, self.now.plus(Nanos::from_millis(duration_ms))));
+        self.record(format!("faults in the phase {:?}", self.phase), (fault, duration_ms));
+        self.set_fault(fault, true)
     }
 
-    fn set(&mut self, fault: Fault, is_on: bool) -> Result<(), String> {
+    fn set_fault(&mut self, fault: Fault, is_active: bool) -> Result<(), String> {
         match fault {
             Fault::Kill { side, node } => {
-                match is_on {
-                    true => self.sides[side].kill(node),
-                    false => self.sides[side].start(node)?,
+                match is_active {
+                    true => self.clusters[side].kill(node),
+                    false => self.clusters[side].start(node)?,
                 }
-                if side == NEW {
-                    self.movers.restart(node, &mut self.sides);
+                if side == TARGET {
+                    self.movers.restart(node, &mut self.clusters);
                 }
             }
-            Fault::KillBoth { old, new } => {
-                self.set(Fault::Kill { side: OLD, node: old }, is_on)?;
-                self.set(Fault::Kill { side: NEW, node: new }, is_on)?;
+            Fault::KillBoth { source, target } => {
+                self.set_fault(Fault::Kill { side: SOURCE, node: source }, is_active)?;
+                self.set_fault(Fault::Kill { side: TARGET, node: target }, is_active)?;
             }
-            Fault::Isolate(node) => self.sides[NEW].isolate(node, is_on),
+            Fault::Isolate(node) => self.clusters[TARGET].isolate(node, is_active),
             Fault::Freeze(node) => {
-                self.sides[NEW].isolate(node, is_on);
-                self.movers.frozen = is_on.then_some(node);
+                self.clusters[TARGET].isolate(node, is_active);
+                self.movers.frozen_node = is_active.then_some(node);
             }
-            Fault::Cut => self.movers.is_cut = is_on,
-            Fault::Delay(millis) => self.movers.delay = Nanos::from_millis(if is_on { millis } else { 0 }),
-            Fault::Gap => self.movers.drops_event = is_on,
+            Fault::Disconnect => self.movers.is_disconnected = is_active,
+            Fault::Delay(millis) => {
+                self.movers.delay = Nanos::from_millis(if is_active { millis } else { 0 })
+            }
+            Fault::DropWatchEvent => self.movers.drops_event = is_active,
         }
         Ok(())
     }

@@ -1,32 +1,32 @@
-//! Drives the movers of the new cluster, and carries their bytes to the old one.
+//! Runs the movers of the target cluster, and relays their traffic to and from the source cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_mover::{Config, Desk, LinkId, Mover, Order, Request, Server, Services, Spool};
-use quorate_wire::http2::{frame, take_frame};
+use quorate_mover::{Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool};
+use quorate_wire::http2::{frame, parse_frame};
 use quorate_wire::protobuf::fields;
 use serde_json::Value;
 
-use super::NEW;
-use crate::cluster::simulated::{self, Simulated, WALL_MS};
-use crate::cluster::{Cluster, Conn, FOUNDERS, Port};
+use super::TARGET;
+use crate::cluster::simulated::{self, SimCluster, WALL_MS};
+use crate::cluster::{Cluster, Conn, INITIAL_NODES, Port};
 
-struct Memory(Vec<u8>);
+struct MemorySpool(Vec<u8>);
 
-impl quorate_bolt::Source for Memory {
+impl quorate_bolt::Source for MemorySpool {
     fn length(&self) -> u64 {
         self.0.len() as u64
     }
 
-    fn read(&mut self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        quorate_bolt::Source::read(&mut &self.0[..], offset, into)
+    fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        quorate_bolt::Source::read(&mut &self.0[..], offset, buf)
     }
 }
 
-impl Spool for Memory {
+impl Spool for MemorySpool {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.extend_from_slice(bytes);
         Ok(())
@@ -37,17 +37,17 @@ impl Spool for Memory {
 struct Link {
     conn: Conn,
     is_grpc: bool,
-    /// Bytes on their way in each direction, with the time of their arrival. `None` is the end of the connection.
-    up: VecDeque<(Nanos, Vec<u8>)>,
-    down: VecDeque<(Nanos, Option<Vec<u8>>)>,
+    /// Bytes in flight, with their arrival times. In `inbound`, `None` marks the end of the connection.
+    outbound: VecDeque<(Nanos, Vec<u8>)>,
+    inbound: VecDeque<(Nanos, Option<Vec<u8>>)>,
     is_ended: bool,
-    /// The beginning of a frame from the old cluster.
+    /// An incomplete frame from the source.
     partial: Vec<u8>,
 }
 
 struct Node {
     mover: Mover,
-    desk: Arc<Desk>,
+    mailbox: Arc<Mailbox>,
     deadline: Nanos,
     links: BTreeMap<LinkId, Link>,
 }
@@ -55,88 +55,93 @@ struct Node {
 #[derive(Default)]
 pub struct Movers {
     nodes: BTreeMap<u8, Node>,
-    /// Connections that their mover has left. Their last bytes still arrive.
+    /// Connections that their mover has closed or lost. Their bytes in flight are still delivered.
     orphans: Vec<Link>,
-    pub frozen: Option<u8>,
-    pub is_cut: bool,
+    pub frozen_node: Option<u8>,
+    pub is_disconnected: bool,
     pub delay: Nanos,
     pub drops_event: bool,
 }
 
 impl Movers {
-    pub fn new(cluster: &Simulated) -> Movers {
-        let nodes = (1..=FOUNDERS).filter_map(|id| Some((id, Node::new(cluster, id)?)));
+    pub fn new(cluster: &SimCluster) -> Movers {
+        let nodes = (1..=INITIAL_NODES).filter_map(|id| Some((id, Node::new(cluster, id)?)));
         Movers { nodes: nodes.collect(), ..Movers::default() }
     }
 
-    /// Replaces a node's mover after its process has ended or begun.
-    pub fn restart(&mut self, id: u8, sides: &mut [Simulated; 2]) {
+    /// Replaces a node's mover after its process has stopped or started.
+    pub fn restart(&mut self, id: u8, clusters: &mut [SimCluster; 2]) {
         self.orphans.extend(self.nodes.remove(&id).into_iter().flat_map(|node| node.links.into_values()));
-        self.nodes.extend(Node::new(&sides[NEW], id).map(|node| (id, node)));
+        self.nodes.extend(Node::new(&clusters[TARGET], id).map(|node| (id, node)));
     }
 
-    /// Gives the order to each node that believes that it leads. Returns whether one has accepted it.
-    pub fn order(&mut self, order: Order) -> bool {
-        let accepts = |node: &mut Node| node.desk.order(order, 0).map(|()| node.deadline = Nanos(0)).is_ok();
-        self.nodes.values_mut().map(accepts).fold(false, |any, one| any | one)
+    /// Submits the command to each node that considers itself the leader. Returns whether any node accepted it.
+    pub fn send_command(&mut self, command: MoveCommand) -> bool {
+        let accepts =
+            |node: &mut Node| node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok();
+        self.nodes
+            .values_mut()
+            .map(accepts)
+            .fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
     }
 
     pub fn report(&self) -> Value {
         self.nodes
             .values()
-            .map(|node| node.desk.report())
+            .map(|node| node.mailbox.report())
             .filter(|report| !report["order"].is_null())
             .collect()
     }
 
-    pub fn step(&mut self, now: Nanos, [old, new]: &mut [Simulated; 2]) {
+    pub fn step(&mut self, now: Nanos, [source, target]: &mut [SimCluster; 2]) {
         let arrival = now.plus(self.delay);
         self.orphans.retain_mut(|link| {
-            link.send_due(now, old);
-            if link.up.is_empty() {
-                old.close(link.conn);
+            link.send_due(now, source);
+            if link.outbound.is_empty() {
+                source.close(link.conn);
             }
-            !link.up.is_empty()
+            !link.outbound.is_empty()
         });
-        for (id, node) in self.nodes.iter_mut().filter(|(id, _)| self.frozen != Some(**id)) {
-            let mut has_news = new.take_wake(*id);
+        for (id, node) in self.nodes.iter_mut().filter(|(id, _)| self.frozen_node != Some(**id)) {
+            let mut has_events = target.take_wake(*id);
             node.links.retain(|link_id, link| {
-                link.send_due(now, old);
-                link.receive(arrival, old, &mut self.drops_event);
-                while let Some((_, bytes)) = link.down.front().filter(|(due, _)| *due <= now) {
-                    has_news = true;
+                link.send_due(now, source);
+                link.receive(arrival, source, &mut self.drops_event);
+                while let Some((_, bytes)) = link.inbound.front().filter(|(due_at, _)| *due_at <= now) {
+                    has_events = true;
                     let Some(bytes) = bytes else { break };
                     node.mover.on_bytes(now, *link_id, bytes);
-                    link.down.pop_front();
+                    link.inbound.pop_front();
                 }
-                let is_over = self.is_cut || link.down.front().is_some_and(|(due, _)| *due <= now);
-                if is_over {
-                    has_news = true;
-                    node.mover.on_ended(*link_id, "the connection has ended");
-                    old.close(link.conn);
+                let is_closed =
+                    self.is_disconnected || link.inbound.front().is_some_and(|(due_at, _)| *due_at <= now);
+                if is_closed {
+                    has_events = true;
+                    node.mover.on_closed(*link_id, "the connection has ended");
+                    source.close(link.conn);
                 }
-                !is_over
+                !is_closed
             });
-            if !has_news && node.deadline > now {
+            if !has_events && node.deadline > now {
                 continue;
             }
             let requests;
             (requests, node.deadline) = node.mover.turn(now, WALL_MS + now.as_millis());
-            new.deliver_mail(*id);
+            target.deliver_mover_messages(*id);
             for request in requests {
                 match request {
-                    Request::Dial { link, server, is_grpc } => {
-                        let conn = old.connect(server as u8 + 1, Port::Etcd);
+                    IoRequest::Dial { link, server, is_grpc } => {
+                        let conn = source.connect(server as u8 + 1, Port::Etcd);
                         node.links.insert(link, Link { conn, is_grpc, ..Link::default() });
                     }
-                    Request::Send { link, bytes } if !self.is_cut => {
+                    IoRequest::Send { link, bytes } if !self.is_disconnected => {
                         node.links
                             .get_mut(&link)
                             .into_iter()
-                            .for_each(|link| link.up.push_back((arrival, bytes.clone())));
+                            .for_each(|link| link.outbound.push_back((arrival, bytes.clone())));
                     }
-                    Request::Send { .. } => {}
-                    Request::Close { link } => self.orphans.extend(node.links.remove(&link)),
+                    IoRequest::Send { .. } => {}
+                    IoRequest::Close { link } => self.orphans.extend(node.links.remove(&link)),
                 }
             }
         }
@@ -144,49 +149,52 @@ impl Movers {
 }
 
 impl Node {
-    fn new(cluster: &Simulated, id: u8) -> Option<Node> {
-        let servers =
-            (1..=FOUNDERS).map(|id| Server { address: format!("old-{id}:2379"), is_tls: false }).collect();
-        let spool = Box::new(|| Ok(Box::new(Memory(Vec::new())) as Box<dyn Spool>));
-        let (services, desk) =
-            (Services { user: None, random: simulated::random, spool }, Arc::new(Desk::new(|| {})));
-        let mover = Mover::new(Config { servers }, services, cluster.exchange(id)?, desk.clone());
-        Some(Node { mover, desk, deadline: Nanos(0), links: BTreeMap::new() })
+    fn new(cluster: &SimCluster, id: u8) -> Option<Node> {
+        let servers = (1..=INITIAL_NODES)
+            .map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false })
+            .collect();
+        let spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
+        let (services, mailbox) = (
+            Services { user: None, random: simulated::random, create_spool: spool },
+            Arc::new(Mailbox::new(|| {})),
+        );
+        let mover = Mover::new(Config { servers }, services, cluster.mover_channels(id)?, mailbox.clone());
+        Some(Node { mover, mailbox, deadline: Nanos(0), links: BTreeMap::new() })
     }
 }
 
 impl Link {
-    fn send_due(&mut self, now: Nanos, old: &mut Simulated) {
-        while let Some((_, bytes)) = self.up.front().filter(|(due, _)| *due <= now) {
-            old.send(self.conn, bytes);
-            self.up.pop_front();
+    fn send_due(&mut self, now: Nanos, source: &mut SimCluster) {
+        while let Some((_, bytes)) = self.outbound.front().filter(|(due_at, _)| *due_at <= now) {
+            source.send(self.conn, bytes);
+            self.outbound.pop_front();
         }
     }
 
-    /// Takes whole frames from the old cluster. With `drops_event`, loses one that is a complete response with events.
-    fn receive(&mut self, arrival: Nanos, old: &mut Simulated, drops_event: &mut bool) {
-        let Some(bytes) = old.receive(self.conn) else {
+    /// Queues complete frames from the source. If `drops_event` is set, drops one watch response with events and clears the flag.
+    fn receive(&mut self, arrival: Nanos, source: &mut SimCluster, drops_event: &mut bool) {
+        let Some(bytes) = source.receive(self.conn) else {
             if !std::mem::replace(&mut self.is_ended, true) {
-                self.down.push_back((arrival, None));
+                self.inbound.push_back((arrival, None));
             }
             return;
         };
         self.partial.extend(bytes);
-        let mut passed = if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial) };
-        while let Ok(Some(found)) = take_frame(&self.partial) {
-            let whole = found
+        let mut forwarded = if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial) };
+        while let Ok(Some(parsed)) = parse_frame(&self.partial) {
+            let complete_message = parsed
                 .body
                 .split_first_chunk::<5>()
                 .filter(|([_, length @ ..], rest)| u32::from_be_bytes(*length) as usize == rest.len());
-            let has_events = found.kind == frame::DATA
-                && whole.is_some_and(|(_, message)| fields(message).any(|(field, _)| field == 11));
-            let frame = self.partial.drain(..frame::HEAD + found.body.len());
+            let has_events = parsed.kind == frame::DATA
+                && complete_message.is_some_and(|(_, message)| fields(message).any(|(field, _)| field == 11));
+            let frame = self.partial.drain(..frame::HEADER_BYTES + parsed.body.len());
             if !(has_events && std::mem::take(drops_event)) {
-                passed.extend(frame);
+                forwarded.extend(frame);
             }
         }
-        if !passed.is_empty() {
-            self.down.push_back((arrival, Some(passed)));
+        if !forwarded.is_empty() {
+            self.inbound.push_back((arrival, Some(forwarded)));
         }
     }
 }

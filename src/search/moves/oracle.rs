@@ -2,73 +2,80 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_realms::kv::source::Phase;
+use quorate_realms::kv::move_state::Phase;
 
-use super::NEW;
-use crate::cluster::simulated::Simulated;
+use super::TARGET;
+use crate::cluster::simulated::SimCluster;
 
 /// A key and its new value, which is `None` for a deletion.
 pub type Change = (Vec<u8>, Option<Vec<u8>>);
 
 #[derive(Default)]
 pub struct Oracle {
-    /// The changes of each revision, as the first cluster to have it showed them.
+    /// The changes of each revision, as read from the first cluster that had the revision.
     history: BTreeMap<u64, Vec<Change>>,
-    /// The revision up to which each cluster was read, and the number of loads then.
-    read: [u64; 2],
+    /// The revision up to which each cluster has been scanned. `loads` is the target's load count at the last scan.
+    scanned_revisions: [u64; 2],
     loads: u64,
-    /// Every value is written by one request only.
+    /// All values written so far. Each request writes a unique value.
     values: BTreeSet<Vec<u8>>,
-    refused: BTreeSet<Vec<u8>>,
+    rejected_values: BTreeSet<Vec<u8>>,
     /// The highest revision that was acknowledged to any client.
-    pub acknowledged: u64,
-    /// Clients may use the new cluster.
-    pub is_open: bool,
+    pub acked_revision: u64,
+    /// Clients may use the target cluster.
+    pub is_target_open: bool,
     counts: BTreeMap<&'static str, u64>,
 }
 
 impl Oracle {
-    pub fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub fn count(&mut self, label: &'static str) {
+        *self.counts.entry(label).or_default() += 1;
     }
 
-    /// Both clusters must have the same revisions, without a gap. So at most one of them can have accepted each write.
-    pub fn look(&mut self, sides: &[Simulated; 2]) -> Result<(), String> {
-        let source = sides[NEW].newest().kv().source();
-        if let Some(why) =
-            source.closed.as_ref().or(source.proof.as_ref().and_then(|proof| proof.failure.as_ref()))
+    /// Checks that both clusters have the same revisions, without gaps. This implies that at most one cluster accepted each
+    /// write.
+    pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<(), String> {
+        let move_state = clusters[TARGET].newest_state().kv().move_state();
+        if let Some(error) = move_state
+            .close_reason
+            .as_ref()
+            .or(move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref()))
         {
-            return Err(format!("the way back is closed, or the proof has failed: {why}"));
+            return Err(format!("the way back is closed, or the proof has failed: {error}"));
         }
-        self.is_open = sides[NEW].machines().all(|machine| machine.kv().source().phase != Phase::None);
-        for (side, cluster) in sides.iter().enumerate() {
-            let kv = cluster.newest().kv();
-            if side == NEW && matches!(source.phase, Phase::None | Phase::Loading) {
+        self.is_target_open =
+            clusters[TARGET].machines().all(|machine| machine.kv().move_state().phase != Phase::None);
+        for (side, cluster) in clusters.iter().enumerate() {
+            let kv = cluster.newest_state().kv();
+            if side == TARGET && matches!(move_state.phase, Phase::None | Phase::Loading) {
                 continue;
             }
-            if side == NEW && source.loads > self.loads {
-                if kv.revision() < self.read[NEW] {
+            if side == TARGET && move_state.loads > self.loads {
+                if kv.revision() < self.scanned_revisions[TARGET] {
                     return Err(format!(
                         "a load has taken the copy from revision {} back to {}",
-                        self.read[NEW],
+                        self.scanned_revisions[TARGET],
                         kv.revision()
                     ));
                 }
-                (self.loads, self.read[NEW]) = (source.loads, kv.compacted());
+                (self.loads, self.scanned_revisions[TARGET]) = (move_state.loads, kv.compact_revision());
             }
-            let from = self.read[side].max(1);
+            let from = self.scanned_revisions[side].max(1);
             if kv.revision() <= from {
                 continue;
             }
-            let (picture, mut found) = (kv.picture(), BTreeMap::<u64, Vec<Change>>::new());
-            picture.walk(&mut picture.walk_after(from), &mut { usize::MAX }, |past| {
-                let value = (!past.is_deletion).then(|| past.record.value.to_vec());
-                found.entry(past.revision.0).or_default().push((past.record.key.to_vec(), value));
+            let (view, mut changes_by_revision) = (kv.read_view(), BTreeMap::<u64, Vec<Change>>::new());
+            view.walk(&mut view.walk_after(from), &mut { usize::MAX }, |change| {
+                let value = (!change.is_deletion).then(|| change.record.value.to_vec());
+                changes_by_revision
+                    .entry(change.revision.0)
+                    .or_default()
+                    .push((change.record.key.to_vec(), value));
             });
             for revision in from + 1..=kv.revision() {
-                self.add(revision, found.remove(&revision).unwrap_or_default())?;
+                self.add(revision, changes_by_revision.remove(&revision).unwrap_or_default())?;
             }
-            self.read[side] = kv.revision();
+            self.scanned_revisions[side] = kv.revision();
         }
         Ok(())
     }
@@ -86,31 +93,31 @@ impl Oracle {
     }
 
     pub fn check_events(&self, revision: u64, changes: &[Change]) -> Result<(), String> {
-        let shown = |changes: &[Change]| {
+        let describe = |changes: &[Change]| {
             let keys = changes.iter().take(3).map(|(key, value)| {
                 format!("{}={:?}", key.escape_ascii(), value.as_deref().map(String::from_utf8_lossy))
             });
             format!("{} changes, beginning with {}", changes.len(), keys.collect::<Vec<_>>().join(" "))
         };
         match self.history.get(&revision).map_or(&[][..], Vec::as_slice) {
-            known if known == changes && !known.is_empty() => Ok(()),
-            known => Err(format!(
+            recorded if recorded == changes && !recorded.is_empty() => Ok(()),
+            recorded => Err(format!(
                 "revision {revision} has {} in one place, and {} in another",
-                shown(known),
-                shown(changes)
+                describe(recorded),
+                describe(changes)
             )),
         }
     }
 
     pub fn on_acknowledged(&mut self, revision: u64, value: &[u8]) -> Result<(), String> {
         self.count("writes acknowledged");
-        self.acknowledged = self.acknowledged.max(revision);
+        self.acked_revision = self.acked_revision.max(revision);
         match self
             .history
             .get(&revision)
             .into_iter()
             .flatten()
-            .any(|(_, known)| known.as_deref() == Some(value))
+            .any(|(_, recorded)| recorded.as_deref() == Some(value))
         {
             true => Ok(()),
             false => Err(format!(
@@ -120,14 +127,14 @@ impl Oracle {
         }
     }
 
-    pub fn on_refused(&mut self, value: Vec<u8>) {
+    pub fn on_rejected(&mut self, value: Vec<u8>) {
         self.count("writes refused");
-        self.refused.insert(value);
+        self.rejected_values.insert(value);
     }
 
-    /// Returns how often each thing has happened.
+    /// Checks that no rejected write took effect, and returns the event counts.
     pub fn finish(&mut self) -> Result<BTreeMap<&'static str, u64>, String> {
-        match self.refused.intersection(&self.values).next() {
+        match self.rejected_values.intersection(&self.values).next() {
             Some(value) => Err(format!("the write of {} was refused, and took effect", value.escape_ascii())),
             None => Ok(std::mem::take(&mut self.counts)),
         }

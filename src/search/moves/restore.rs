@@ -1,15 +1,15 @@
-//! The last fault of each world: the old cluster is restored from a backup while no mover can see it. It then takes other writes
-//! until it has passed the revision of the copy. No switch may succeed before the data is loaded again.
+//! The last fault of each world: the source is restored from a backup while no mover observes it. The source then accepts other
+//! writes until its revision exceeds the target's. No switch may succeed before the data is reloaded.
 
 use std::time::Duration;
 
 use quorate_base::Nanos;
-use quorate_mover::Order;
-use quorate_realms::kv::source::Phase;
-use quorate_wire::client::{Grpc, Heard};
+use quorate_mover::MoveCommand;
+use quorate_realms::kv::move_state::Phase;
+use quorate_wire::client::{GrpcClient, GrpcEvent};
 
-use super::{Fault, NEW, OLD, PATIENCE, SWITCH, World, clients};
-use crate::cluster::{Cluster, FOUNDERS, Port};
+use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World, clients};
+use crate::cluster::{Cluster, INITIAL_NODES, Port};
 
 /// The reason why the mover misses the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,44 +26,52 @@ impl Outage {
 }
 
 impl World<'_> {
-    /// Expects the phase `Following`, and no writes of clients. The two histories diverge here, so the oracle takes no part.
-    pub(super) fn restore_old(&mut self, outage: Outage) -> Result<(), String> {
-        self.note(format!("restores with the outage {outage:?}"), ());
-        let backup = self.sides[OLD].back_up();
-        self.put_on_old("before the restore")?;
+    /// Runs the restore scenario. Requires the phase `Following` and stopped clients. The oracle is not used, because the two
+    /// histories diverge here.
+    pub(super) fn restore_source(&mut self, outage: Outage) -> Result<(), String> {
+        self.record(format!("restores with the outage {outage:?}"), ());
+        let backup = self.clusters[SOURCE].back_up();
+        self.put_on_source("before the restore")?;
         self.wait_for("the copy of a write", None, |world| world.has_key("before the restore"))?;
 
-        let leader = self.sides[NEW].leader().ok_or("the new cluster has no leader")?;
-        let kill = |node| Fault::Kill { side: NEW, node };
+        let leader = self.clusters[TARGET].leader().ok_or("the new cluster has no leader")?;
+        let kill = |node| Fault::Kill { side: TARGET, node };
         let faults = match outage {
-            Outage::LostLink => vec![Fault::Cut],
-            Outage::NewLeader => vec![Fault::Cut, kill(leader)],
-            Outage::Restart => (1..=FOUNDERS).map(kill).collect(),
+            Outage::LostLink => vec![Fault::Disconnect],
+            Outage::NewLeader => vec![Fault::Disconnect, kill(leader)],
+            Outage::Restart => (1..=INITIAL_NODES).map(kill).collect(),
             Outage::WithinSwitch => {
-                let order =
-                    Order::Switch { leaves_clients: true, is_port_closed: false, pause_max: PATIENCE };
-                self.wait_for("the fence", Some(order), |world| world.source().phase == Phase::Fencing)?;
-                self.movers.frozen = Some(leader);
+                let command =
+                    MoveCommand::Switch { leave_clients: true, is_port_closed: false, pause_max: TIMEOUT };
+                self.wait_for("the fence", Some(command), |world| {
+                    world.move_state().phase == Phase::Fencing
+                })?;
+                self.movers.frozen_node = Some(leader);
                 Vec::new()
             }
         };
-        faults.iter().try_for_each(|fault| self.set(*fault, true))?;
-        self.sides[OLD].restore(backup)?;
+        faults.iter().try_for_each(|fault| self.set_fault(*fault, true))?;
+        self.clusters[SOURCE].restore(backup)?;
         let keys = ["after the restore", "beyond the copy"];
-        keys.iter().try_for_each(|key| self.put_on_old(key))?;
-        faults.iter().try_for_each(|fault| self.set(*fault, false))?;
-        self.movers.frozen = None;
+        keys.iter().try_for_each(|key| self.put_on_source(key))?;
+        faults.iter().try_for_each(|fault| self.set_fault(*fault, false))?;
+        self.movers.frozen_node = None;
 
-        let leads = |world: &World<'_>| world.source().phase == Phase::Leading;
+        let is_leading = |world: &World<'_>| world.move_state().phase == Phase::Leading;
         self.wait_for("a failed proof", Some(SWITCH), |world| {
-            leads(world) || world.source().proof.as_ref().is_some_and(|proof| proof.failure.is_some())
+            is_leading(world)
+                || world
+                    .move_state()
+                    .verification
+                    .as_ref()
+                    .is_some_and(|verification| verification.failure.is_some())
         })?;
-        if !leads(self) {
-            let loads = self.source().loads;
-            self.wait_for("a new load", Some(Order::Start { again: true }), |world| {
-                world.source().loads > loads
+        if !is_leading(self) {
+            let loads = self.move_state().loads;
+            self.wait_for("a new load", Some(MoveCommand::Start { restart: true }), |world| {
+                world.move_state().loads > loads
             })?;
-            self.wait_for("the switch", Some(SWITCH), leads)?;
+            self.wait_for("the switch", Some(SWITCH), is_leading)?;
         }
         match keys.iter().find(|key| !self.has_key(key)) {
             Some(key) => Err(format!(
@@ -74,53 +82,55 @@ impl World<'_> {
     }
 
     fn has_key(&self, key: &str) -> bool {
-        self.sides[NEW].newest().kv().picture().record(key.as_bytes()).is_some()
+        self.clusters[TARGET].newest_state().kv().read_view().record(key.as_bytes()).is_some()
     }
 
     fn step_without_clients(&mut self) -> Result<(), String> {
         self.now = self.now.plus(Nanos::from_millis(1));
-        self.sides.iter_mut().try_for_each(|side| side.wait(Duration::from_millis(1)))?;
-        self.movers.step(self.now, &mut self.sides);
+        self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
+        self.movers.step(self.now, &mut self.clusters);
         Ok(())
     }
 
-    /// Repeats the order, if there is one, until the goal is reached.
+    /// Repeats the command, if any, until the goal is reached.
     fn wait_for(
         &mut self,
         goal: &str,
-        order: Option<Order>,
+        command: Option<MoveCommand>,
         is_reached: impl Fn(&Self) -> bool,
     ) -> Result<(), String> {
-        let end = self.now.plus(PATIENCE);
+        let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
-            if self.now > end {
+            if self.now > deadline {
                 return Err(format!(
                     "the restore has timed out waiting for {goal}: {:#}",
                     self.movers.report()
                 ));
             }
-            if let Some(order) = order.filter(|_| self.now.as_millis().is_multiple_of(50)) {
-                self.order(order);
+            if let Some(command) = command.filter(|_| self.now.as_millis().is_multiple_of(50)) {
+                self.send_command(command);
             }
             self.step_without_clients()?;
         }
         Ok(())
     }
 
-    /// Writes a key to the old cluster, exactly once: the copy would notice a second version of a key that it lacks.
-    fn put_on_old(&mut self, key: &str) -> Result<(), String> {
-        self.wait_for("a leader of the old cluster", None, |world| world.sides[OLD].leader().is_some())?;
+    /// Writes a key to the source, without retries. A second version of a key that the target lacks would reveal the restore.
+    fn put_on_source(&mut self, key: &str) -> Result<(), String> {
+        self.wait_for("a leader of the old cluster", None, |world| {
+            world.clusters[SOURCE].leader().is_some()
+        })?;
         (0..200).try_for_each(|_| self.step_without_clients())?;
-        let (conn, mut grpc) = (self.sides[OLD].connect(1, Port::Etcd), Grpc::default());
+        let (conn, mut grpc) = (self.clusters[SOURCE].connect(1, Port::Etcd), GrpcClient::default());
         let mut out = grpc.connect();
-        let stream = grpc.begin(&mut out, "/etcdserverpb.KV/Put");
-        grpc.say(&mut out, stream, &clients::put(key, b"value", 0), true);
-        self.sides[OLD].send(conn, &out);
-        for _ in 0..PATIENCE.as_millis() {
+        let stream = grpc.start_call(&mut out, "/etcdserverpb.KV/Put");
+        grpc.write_message(&mut out, stream, &clients::put(key, b"value", 0), true);
+        self.clusters[SOURCE].send(conn, &out);
+        for _ in 0..TIMEOUT.as_millis() {
             self.step_without_clients()?;
-            let heard = grpc.hear(&self.sides[OLD].receive(conn).unwrap_or_default(), &mut out)?;
-            if heard.iter().any(|heard| matches!(heard, Heard::Ended(_, 0, _))) {
-                self.sides[OLD].close(conn);
+            let events = grpc.receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)?;
+            if events.iter().any(|events| matches!(events, GrpcEvent::Ended(_, 0, _))) {
+                self.clusters[SOURCE].close(conn);
                 return Ok(());
             }
         }
@@ -131,18 +141,18 @@ impl World<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::moves::Tally;
+    use crate::moves::Stats;
 
     #[test]
     fn a_switch_loses_no_write_of_a_restored_etcd() {
         let results = Outage::ALL.map(|outage| {
-            let mut tally = Tally::new();
-            let mut world = World::new(1, false, &mut tally)?;
-            world.put_on_old("in the backup")?;
-            world.wait_for("a proof", Some(Order::Start { again: false }), |world| {
-                world.source().proof.is_some()
+            let mut stats = Stats::new();
+            let mut world = World::new(1, false, &mut stats)?;
+            world.put_on_source("in the backup")?;
+            world.wait_for("a proof", Some(MoveCommand::Start { restart: false }), |world| {
+                world.move_state().verification.is_some()
             })?;
-            world.restore_old(outage)
+            world.restore_source(outage)
         });
         assert!(results.iter().all(Result::is_ok), "{results:#?}");
     }

@@ -27,7 +27,7 @@ pub enum Protocol {
     Zk,
 }
 
-/// The configuration of one client. The account needs all rights below `good/`, or below the znode `/good`.
+/// The configuration of one client. The account needs read and write permissions below `good/`, or below the znode `/good`.
 pub struct Target {
     pub protocol: Protocol,
     pub addresses: Vec<SocketAddr>,
@@ -38,8 +38,8 @@ pub struct Target {
 #[derive(Default)]
 struct Shared {
     is_stopping: AtomicBool,
-    outage_ends: Mutex<Option<Instant>>,
-    wrong_answer: OnceLock<String>,
+    outage_ends_at: Mutex<Option<Instant>>,
+    violation: OnceLock<String>,
 }
 
 pub struct Clients {
@@ -51,21 +51,21 @@ impl Clients {
     /// Starts one thread for each target.
     pub fn start(targets: Vec<Target>) -> Clients {
         let shared = Arc::new(Shared::default());
-        let spawn = |(number, target)| {
-            let client = Client::new(number, target, shared.clone());
+        let spawn = |(index, target)| {
+            let client = Client::new(index, target, shared.clone());
             thread::spawn(move || client.run())
         };
         Clients { threads: targets.into_iter().enumerate().map(spawn).collect(), shared }
     }
 
-    /// Ignores errors and latencies for this long. The answers are still checked.
-    pub fn expect_outage(&self, span: Duration) {
-        *self.shared.outage_ends.lock().expect("not poisoned") = Some(Instant::now() + span);
+    /// Ignores errors and latencies for this long. The responses are still checked.
+    pub fn expect_outage(&self, duration: Duration) {
+        *self.shared.outage_ends_at.lock().expect("not poisoned") = Some(Instant::now() + duration);
     }
 
-    /// Fails if a client has received a wrong answer.
+    /// Fails if a client has received an incorrect response.
     pub fn check(&self) -> Result<(), String> {
-        self.shared.wrong_answer.get().cloned().map_or(Ok(()), Err)
+        self.shared.violation.get().cloned().map_or(Ok(()), Err)
     }
 
     pub fn stop(mut self) -> Result<Vec<Report>, String> {
@@ -82,7 +82,7 @@ impl Drop for Clients {
     }
 }
 
-/// The requests of one client outside of expected outages.
+/// The request statistics of one client, excluding expected outages.
 pub struct Report {
     protocol: Protocol,
     /// Includes failed requests. Sorted when the client stops.
@@ -127,7 +127,7 @@ impl fmt::Display for Report {
 struct Counter {
     current: u64,
     /// Writes without a response. Each may still take effect once, at any time.
-    unknown: BTreeSet<u64>,
+    unknown_writes: BTreeSet<u64>,
 }
 
 impl Counter {
@@ -135,7 +135,7 @@ impl Counter {
         let Ok(value) = String::from_utf8_lossy(value).parse() else {
             return value.is_empty() && self.current == 0;
         };
-        if self.unknown.remove(&value) {
+        if self.unknown_writes.remove(&value) {
             self.current = value;
         }
         value == self.current
@@ -145,18 +145,18 @@ impl Counter {
 struct Client {
     target: Target,
     key: String,
-    /// One for each address.
+    /// One connection per member address.
     connections: Vec<Option<Connection>>,
     shared: Arc<Shared>,
     report: Report,
 }
 
 impl Client {
-    fn new(number: usize, target: Target, shared: Arc<Shared>) -> Client {
+    fn new(index: usize, target: Target, shared: Arc<Shared>) -> Client {
         let report =
             Report { protocol: target.protocol, latencies: Vec::new(), errors: 0, last_error: String::new() };
         let connections = target.addresses.iter().map(|_| None).collect();
-        Client { target, key: format!("good/counter-{number}"), connections, shared, report }
+        Client { target, key: format!("good/counter-{index}"), connections, shared, report }
     }
 
     fn run(mut self) -> Report {
@@ -166,14 +166,15 @@ impl Client {
             if self.request(value, |connection| connection.put(&key, &value.to_string())).is_some() {
                 counter.current = value;
             } else {
-                counter.unknown.insert(value);
+                counter.unknown_writes.insert(value);
             }
-            if let Some(found) = self.request(value + 1, |connection| connection.get(&key))
-                && !counter.accepts(&found)
+            if let Some(actual) = self.request(value + 1, |connection| connection.get(&key))
+                && !counter.accepts(&actual)
             {
-                let (protocol, found) = (self.target.protocol, found.escape_ascii());
-                let why = format!("{protocol:?}: a read of {key} returned \"{found}\", expected {counter:?}");
-                self.shared.wrong_answer.get_or_init(|| why);
+                let (protocol, actual) = (self.target.protocol, actual.escape_ascii());
+                let error =
+                    format!("{protocol:?}: a read of {key} returned \"{actual}\", expected {counter:?}");
+                self.shared.violation.get_or_init(|| error);
                 break;
             }
             thread::sleep(PAUSE);
@@ -182,28 +183,28 @@ impl Client {
         self.report
     }
 
-    /// Sends a request to the member whose turn it is. The latency does not include the login.
+    /// Sends a request to the member that `sequence` selects round-robin. The recorded latency excludes the login.
     fn request<T>(
         &mut self,
-        turn: u64,
+        sequence: u64,
         send: impl FnOnce(&mut Connection) -> Result<T, Failure>,
     ) -> Option<T> {
-        let member = turn as usize % self.connections.len();
+        let member = sequence as usize % self.connections.len();
         let address = self.target.addresses[member];
         let mut started = Instant::now();
         let connection =
             self.connections[member].take().map_or_else(|| Connection::open(&self.target, address), Ok);
         let result = connection.and_then(|mut connection| {
             started = Instant::now();
-            let answer = send(&mut connection)?;
+            let response = send(&mut connection)?;
             self.connections[member] = Some(connection);
-            Ok(answer)
+            Ok(response)
         });
-        if self.shared.outage_ends.lock().expect("not poisoned").is_none_or(|end| end < started) {
+        if self.shared.outage_ends_at.lock().expect("not poisoned").is_none_or(|end| end < started) {
             self.report.latencies.push(started.elapsed());
-            if let Err(why) = &result {
+            if let Err(error) = &result {
                 self.report.errors += 1;
-                self.report.last_error = format!("{address}: {why}");
+                self.report.last_error = format!("{address}: {error}");
             }
         }
         result.ok()
@@ -215,8 +216,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unanswered_write_may_take_effect_late() {
-        let mut counter = Counter { current: 5, unknown: [3].into() };
+    fn only_an_unacknowledged_write_may_take_effect_late() {
+        let mut counter = Counter { current: 5, unknown_writes: [3].into() };
         let reads = ["", "4", "5", "3", "5"];
         assert_eq!(reads.map(|value| counter.accepts(value.as_bytes())), [false, false, true, true, false]);
     }

@@ -1,5 +1,5 @@
-//! `quorate-search siege`: the rights search, the corpus of the cost search and restarts, all at once against real processes.
-//! Well-behaved clients run beside them and must get correct answers in time.
+//! The siege (`quorate-search siege`) is a soak test of real processes. It runs the permission search, the corpus of the cost
+//! search and restarts at the same time. Meanwhile, well-behaved clients must get correct responses in time.
 
 mod clients;
 
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use clients::{Clients, Protocol, Target};
 
 use crate::cluster::Port;
-use crate::cluster::processes::Processes;
+use crate::cluster::processes::ProcessCluster;
 use crate::cost::corpus;
-use crate::rights::fixture::{self, Role};
-use crate::rights::{Coverage, MEMBERS, Scanner, Search, is_over};
+use crate::permissions::fixture::{self, Role};
+use crate::permissions::{Coverage, MEMBERS, Scanner, Search, should_stop};
 
 /// After a member is killed, errors and latencies do not count for this long.
-const OUTAGE: Duration = Duration::from_secs(5);
+const OUTAGE_DURATION: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -38,23 +38,23 @@ pub struct Args {
 
 pub fn run(args: Args) -> Result<(), String> {
     let (started, mut coverage) = (Instant::now(), Coverage::default());
-    let mut cluster = Processes::new(&args.server, &fixture::settings(), None)?;
-    let result = besiege(&mut cluster, &args, &mut coverage);
+    let mut cluster = ProcessCluster::new(&args.server, &fixture::settings(), None)?;
+    let result = run_siege(&mut cluster, &args, &mut coverage);
     println!("{coverage}");
-    result.map_err(|why| cluster.keep_files(format!("after {:.1?}: {why}", started.elapsed())))?;
+    result.map_err(|error| cluster.keep_files(format!("after {:.1?}: {error}", started.elapsed())))?;
     coverage.check()?;
     println!("no violation in {:.1?}", started.elapsed());
     Ok(())
 }
 
-fn besiege(cluster: &mut Processes, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<(), String> {
     let ports =
         [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
     let targets = ports.map(|(protocol, port)| Target {
         protocol,
         addresses: MEMBERS.map(|node| cluster.address(node, port)).into(),
-        tls: Some(cluster.anonymous.clone()),
-        account: Role::Good.account(),
+        tls: Some(cluster.anonymous_tls.clone()),
+        account: Role::Workload.account(),
     });
     let corpus = corpus::streams(&Role::Tenant.account().secret);
     if corpus.is_empty() {
@@ -63,21 +63,21 @@ fn besiege(cluster: &mut Processes, args: &Args, coverage: &mut Coverage) -> Res
     let scanner = Scanner::new(Role::Tenant);
     let mut search = Search::new(cluster, coverage, args.seed, &[])?;
     let clients = Clients::start(targets.into());
-    let (started, mut restarted) = (Instant::now(), Instant::now());
+    let (started, mut restarted_at) = (Instant::now(), Instant::now());
     let (mut rounds, mut replayed_bytes) = (0, 0);
-    while !is_over(started, args.seconds, search.coverage) {
-        if restarted.elapsed().as_secs() >= args.restart_every {
-            clients.expect_outage(OUTAGE);
+    while !should_stop(started, args.seconds, search.coverage) {
+        if restarted_at.elapsed().as_secs() >= args.restart_every {
+            clients.expect_outage(OUTAGE_DURATION);
             search.restart()?;
-            restarted = Instant::now();
+            restarted_at = Instant::now();
         }
         // Each round replays one connection of the corpus at all members.
         let (name, bytes) = &corpus[rounds % corpus.len()];
-        let port = Port::ALL.into_iter().find(|port| port.key() == *name);
+        let port = Port::ALL.into_iter().find(|port| port.config_key() == *name);
         let port = port.ok_or(format!("the corpus names the unknown port {name}"))?;
         let conns = MEMBERS.map(|node| search.owner.cluster.connect(node, port));
         conns.iter().for_each(|conn| search.owner.cluster.send(*conn, bytes));
-        search.round()?;
+        search.run_round()?;
         for conn in conns {
             let mut input = search.owner.cluster.receive(conn).unwrap_or_default();
             scanner

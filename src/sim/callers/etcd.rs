@@ -1,164 +1,174 @@
 //! A simulated etcd client. It uses one HTTP/2 connection, with one stream for watches and one for lease renewals, and checks
 //! each response against the log.
 
+mod codec;
 mod members;
 mod watch;
-mod words;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_base::sum::hash128;
+use codec::op_field;
+use quorate_base::checksum::hash128;
 use quorate_base::{Nanos, Rng};
-use quorate_doors::etcd::command;
-use quorate_realms::kv::model::draw::Draw;
+use quorate_doors::etcd::encode_command;
+use quorate_realms::kv::model::generator::OpGenerator;
 use quorate_realms::kv::ops::{Grant, Op, Range, Sort, Step, flag};
-use quorate_wire::client::{Grpc, Heard};
-use quorate_wire::protobuf::{fields, number_in, put_bytes, put_message, put_number, within};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::protobuf::{bytes_field, fields, number_in, put_bytes, put_message, put_number};
 use watch::Watch;
-use words::arm;
 
-use super::caller::Common;
-use super::judge::{Verdict, short};
-use super::{Line, Talks};
+use super::native::SharedState;
+use super::oracle::{Verdict, abbreviate};
+use super::{ClientConn, ProtocolClient};
 
 /// gRPC status codes.
-const EXHAUSTED: u8 = 8;
+const RESOURCE_EXHAUSTED: u8 = 8;
 const OUT_OF_RANGE: u8 = 11;
 const UNAVAILABLE: u8 = 14;
 const UNKNOWN: u8 = 2;
 const NOT_FOUND: u8 = 5;
 /// All clients compete for this lock.
-const LOCK: &[u8] = b"lock";
-const WATCHES: usize = 6;
+const LOCK_NAME: &[u8] = b"lock";
+const WATCHES_MAX: usize = 6;
 /// Clients renew a lease up to this long after its deadline, to race with its expiry.
-const MOMENT: Nanos = Nanos(16_000_000);
+const RENEW_RACE_WINDOW: Nanos = Nanos(16_000_000);
 
-/// A pending call. `floor` is the highest revision that any client had seen when it was sent. For a serializable read, only this
+/// A pending call. `min_revision` is the highest revision that any client had seen when it was sent. For a serializable read, only this
 /// connection counts.
-enum Asked {
-    /// `payload` is the hash of the command in the log, or `None` if the door must reject the request.
+enum PendingCall {
+    /// `payload_hash` is the hash of the command in the log, or `None` if the door must reject the request.
     Write {
-        payload: Option<u128>,
+        payload_hash: Option<u128>,
         kind: u8,
-        floor: u64,
+        min_revision: u64,
     },
     Lease {
-        payload: u128,
+        payload_hash: u128,
         granted: Option<u64>,
     },
     Read {
-        want: Range,
-        floor: u64,
-        heard: Vec<u8>,
-        in_parts: bool,
+        range: Range,
+        min_revision: u64,
+        response: Vec<u8>,
+        is_streamed: bool,
     },
     Members,
     Lock,
     Unlock,
 }
 
-pub struct Etcd {
-    line: Line,
-    grpc: Grpc,
-    asked: BTreeMap<u32, Asked>,
+pub struct EtcdClient {
+    conn: ClientConn,
+    grpc: GrpcClient,
+    pending: BTreeMap<u32, PendingCall>,
     leases: Vec<u64>,
     /// The approximate deadlines of recently granted or renewed leases.
-    ends: BTreeMap<u64, Nanos>,
+    lease_deadlines: BTreeMap<u64, Nanos>,
     /// Pending renewals: the lease, and its number of committed renewals when the request was sent.
-    renewing: VecDeque<(u64, u64)>,
-    renewals: u32,
+    pending_renewals: VecDeque<(u64, u64)>,
+    keep_alive_stream: u32,
     watches: BTreeMap<i64, Watch>,
     /// Watches whose creation is pending.
-    creating: VecDeque<Watch>,
-    watching: u32,
+    pending_watches: VecDeque<Watch>,
+    watch_stream: u32,
     /// Watches to resume on the next connection.
-    lost: Vec<Watch>,
+    watches_to_resume: Vec<Watch>,
     /// The highest revision seen on this connection.
-    seen: u64,
+    seen_revision: u64,
     /// The key of the lock that this client last acquired.
-    lock: Vec<u8>,
+    lock_key: Vec<u8>,
 }
 
-impl Etcd {
-    pub fn new(at: usize, rng: Rng) -> Etcd {
-        Etcd {
-            line: Line::new(at, rng),
-            grpc: Grpc::default(),
-            asked: BTreeMap::new(),
+impl EtcdClient {
+    pub fn new(client_id: usize, rng: Rng) -> EtcdClient {
+        EtcdClient {
+            conn: ClientConn::new(client_id, rng),
+            grpc: GrpcClient::default(),
+            pending: BTreeMap::new(),
             leases: Vec::new(),
-            ends: BTreeMap::new(),
-            renewing: VecDeque::new(),
-            renewals: 0,
+            lease_deadlines: BTreeMap::new(),
+            pending_renewals: VecDeque::new(),
+            keep_alive_stream: 0,
             watches: BTreeMap::new(),
-            creating: VecDeque::new(),
-            watching: 0,
-            lost: Vec::new(),
-            seen: 0,
-            lock: Vec::new(),
+            pending_watches: VecDeque::new(),
+            watch_stream: 0,
+            watches_to_resume: Vec::new(),
+            seen_revision: 0,
+            lock_key: Vec::new(),
         }
     }
 
-    fn begins(&mut self, now: Nanos) {
-        if !self.waits() {
-            self.line.waits_since = now;
+    fn start_timer(&mut self, now: Nanos) {
+        if !self.is_waiting() {
+            self.conn.waiting_since = now;
         }
     }
 
-    fn wish(&mut self, now: Nanos, common: &mut Common, out: &mut Vec<u8>) {
-        let revision = common.told.max(1);
-        let compacted = common.judge.model.compacted.min(revision);
-        let wish = self.line.rng.below(100);
-        let is_due = |ends: Nanos| now.plus(Nanos(MOMENT.0 / 8)) > ends && ends.plus(MOMENT) > now;
-        if let Some(&lease) = self.ends.iter().find(|(_, ends)| is_due(**ends)).map(|(lease, _)| lease)
-            && wish.is_multiple_of(4)
+    fn send_random_request(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>) {
+        let revision = shared.acked_revision.max(1);
+        let compacted = shared.oracle.model.compacted.min(revision);
+        let choice = self.conn.rng.below(100);
+        let is_due = |deadline: Nanos| {
+            now.plus(Nanos(RENEW_RACE_WINDOW.0 / 8)) > deadline && deadline.plus(RENEW_RACE_WINDOW) > now
+        };
+        if let Some(&lease) =
+            self.lease_deadlines.iter().find(|(_, deadline)| is_due(**deadline)).map(|(lease, _)| lease)
+            && choice.is_multiple_of(4)
         {
-            return self.renew(now, common, out, lease);
+            return self.renew(now, shared, out, lease);
         }
-        let fresh = common.fresh();
-        let mut draw = Draw {
-            rng: &mut self.line.rng,
+        let unique_id = shared.next_id();
+        let mut generator = OpGenerator {
+            rng: &mut self.conn.rng,
             compacted,
             revision,
-            top: super::wishes::TOP,
+            open_end: super::native_workload::HOT_KEYS_END,
             leases: &self.leases,
         };
-        match wish {
+        match choice {
             0..25 => {
-                let step = Step::Put(draw.put());
-                self.write(now, common, out, &step, &[]);
+                let step = Step::Put(generator.put());
+                self.write(now, shared, out, &step, &[]);
             }
             25..32 => {
-                let step = Step::Delete(draw.delete());
-                self.write(now, common, out, &step, &[]);
+                let step = Step::Delete(generator.delete());
+                self.write(now, shared, out, &step, &[]);
             }
             32..50 => {
-                let mut txn = draw.txn();
+                let mut txn = generator.txn();
                 let steps =
                     txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise));
                 steps.for_each(|step| {
                     if let Step::Range(range) = step {
-                        plain(range);
+                        simplify_range(range);
                         (range.limit, range.flags) = (0, range.flags & flag::COUNT_ONLY);
                     }
                 });
                 let mut message = Vec::new();
-                words::put_txn(&mut message, &txn, 0);
-                self.write(now, common, out, &Step::Node(0), &message);
+                codec::encode_txn(&mut message, &txn, 0);
+                self.write(now, shared, out, &Step::Node(0), &message);
             }
             50..54 => {
-                let grant = Grant { lease: fresh, ttl_s: draw.rng.between(1, 4) };
+                let grant = Grant { lease: unique_id, ttl_s: generator.rng.between(1, 4) };
                 let mut message = Vec::new();
                 put_number(&mut message, 1, grant.ttl_s);
                 put_number(&mut message, 2, grant.lease);
-                self.lease(now, common, out, "/etcdserverpb.Lease/LeaseGrant", &message, Op::Grant(grant));
+                self.send_lease_op(
+                    now,
+                    shared,
+                    out,
+                    "/etcdserverpb.Lease/LeaseGrant",
+                    &message,
+                    Op::Grant(grant),
+                );
             }
             54..56 if !self.leases.is_empty() => {
-                let lease = *self.line.rng.pick(&self.leases);
+                let lease = *self.conn.rng.pick(&self.leases);
                 let mut message = Vec::new();
                 put_number(&mut message, 1, lease);
-                self.lease(
+                self.send_lease_op(
                     now,
-                    common,
+                    shared,
                     out,
                     "/etcdserverpb.Lease/LeaseRevoke",
                     &message,
@@ -166,320 +176,341 @@ impl Etcd {
                 );
             }
             56..66 if !self.leases.is_empty() => {
-                let lease = *self.line.rng.pick(&self.leases);
-                self.renew(now, common, out, lease);
+                let lease = *self.conn.rng.pick(&self.leases);
+                self.renew(now, shared, out, lease);
             }
-            66..72 if self.watches.len() + self.creating.len() < WATCHES => {
-                let from = match draw.rng.below(3) {
+            66..72 if self.watches.len() + self.pending_watches.len() < WATCHES_MAX => {
+                let start_revision = match generator.rng.below(3) {
                     0 => 0,
-                    1 => revision + draw.rng.below(3),
-                    _ => draw.rng.between(compacted.max(1), revision),
+                    1 => revision + generator.rng.below(3),
+                    _ => generator.rng.between(compacted.max(1), revision),
                 };
-                let (key, end) = match draw.rng.below(3) {
+                let (key, end) = match generator.rng.below(3) {
                     0 => (vec![0], vec![0]),
-                    1 => (draw.key(), vec![]),
+                    1 => (generator.key(), vec![]),
                     _ => (b"k".to_vec(), b"l".to_vec()),
                 };
-                let watch = Watch::new(&common.judge, key, end, from, draw.rng.below(16));
+                let watch = Watch::new(&shared.oracle, key, end, start_revision, generator.rng.below(16));
                 self.watch(now, watch, out);
             }
             72..74 => {
-                let Some((&id, watch)) = self.watches.iter_mut().find(|(_, watch)| !watch.ends) else {
+                let Some((&id, watch)) = self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling)
+                else {
                     return;
                 };
-                watch.ends = true;
+                watch.is_cancelling = true;
                 let mut message = Vec::new();
                 put_message(&mut message, 2, |out| put_number(out, 1, id as u64));
-                self.grpc.say(out, self.watching, &message, false);
+                self.grpc.write_message(out, self.watch_stream, &message, false);
             }
-            74..80 if self.watching != 0 => {
-                self.grpc.say(out, self.watching, &[3 << 3 | 2, 0], false);
+            74..80 if self.watch_stream != 0 => {
+                // An empty `WatchProgressRequest`: field 3, wire type 2, length 0.
+                self.grpc.write_message(out, self.watch_stream, &[3 << 3 | 2, 0], false);
             }
             80..82 => {
-                let (path, message) = members::draw(draw.rng);
-                self.begins(now);
+                let (path, message) = members::random_request(generator.rng);
+                self.start_timer(now);
                 let stream = self.grpc.call(out, path, &message);
-                self.asked.insert(stream, Asked::Members);
+                self.pending.insert(stream, PendingCall::Members);
             }
-            82..86 if !self.lock.is_empty() => {
+            82..86 if !self.lock_key.is_empty() => {
                 let mut message = Vec::new();
-                put_bytes(&mut message, 1, &std::mem::take(&mut self.lock));
-                self.begins(now);
+                put_bytes(&mut message, 1, &std::mem::take(&mut self.lock_key));
+                self.start_timer(now);
                 let stream = self.grpc.call(out, "/v3lockpb.Lock/Unlock", &message);
-                self.asked.insert(stream, Asked::Unlock);
+                self.pending.insert(stream, PendingCall::Unlock);
             }
             82..86 if !self.leases.is_empty() => {
                 let mut message = Vec::new();
-                put_bytes(&mut message, 1, LOCK);
-                put_number(&mut message, 2, *self.line.rng.pick(&self.leases));
-                self.begins(now);
+                put_bytes(&mut message, 1, LOCK_NAME);
+                put_number(&mut message, 2, *self.conn.rng.pick(&self.leases));
+                self.start_timer(now);
                 let stream = self.grpc.call(out, "/v3lockpb.Lock/Lock", &message);
-                self.asked.insert(stream, Asked::Lock);
+                self.pending.insert(stream, PendingCall::Lock);
             }
             _ => {
-                let mut want = draw.find();
-                plain(&mut want);
-                if self.line.rng.chance(0.2) {
+                let mut range = generator.range();
+                simplify_range(&mut range);
+                if self.conn.rng.chance(0.2) {
                     // Read all keys, which may exceed the size of one response.
-                    (want.key, want.end, want.limit) = (vec![0], vec![0], 0);
+                    (range.key, range.end, range.limit) = (vec![0], vec![0], 0);
                 }
-                self.read(now, common, out, want);
+                self.read(now, shared, out, range);
             }
         }
     }
 
-    fn write(&mut self, now: Nanos, common: &mut Common, out: &mut Vec<u8>, step: &Step, txn: &[u8]) {
+    fn write(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, step: &Step, txn: &[u8]) {
         let mut message = txn.to_vec();
         let (kind, path) = match step {
             Step::Put(put) => {
-                words::put_put(&mut message, put);
-                (arm::PUT, "/etcdserverpb.KV/Put")
+                codec::encode_put(&mut message, put);
+                (op_field::PUT, "/etcdserverpb.KV/Put")
             }
             Step::Delete(delete) => {
-                words::put_delete(&mut message, delete);
-                (arm::DELETE, "/etcdserverpb.KV/DeleteRange")
+                codec::encode_delete(&mut message, delete);
+                (op_field::DELETE, "/etcdserverpb.KV/DeleteRange")
             }
-            _ => (arm::TXN, "/etcdserverpb.KV/Txn"),
+            _ => (op_field::TXN, "/etcdserverpb.KV/Txn"),
         };
-        let payload = command(kind.into(), &message).ok().map(|payload| hash128(&payload));
-        if !self.grpc.has_room(message.len()) || payload.is_some_and(|payload| !common.may_repeat(payload)) {
+        let payload_hash =
+            encode_command(kind.into(), &message).ok().map(|payload_hash| hash128(&payload_hash));
+        if !self.grpc.has_window(message.len())
+            || payload_hash.is_some_and(|payload_hash| !shared.try_register_write(payload_hash))
+        {
             return;
         }
-        self.begins(now);
+        self.start_timer(now);
         let stream = self.grpc.call(out, path, &message);
-        self.asked.insert(stream, Asked::Write { payload, kind, floor: common.told });
+        self.pending
+            .insert(stream, PendingCall::Write { payload_hash, kind, min_revision: shared.acked_revision });
     }
 
-    fn lease(
+    fn send_lease_op(
         &mut self,
         now: Nanos,
-        common: &mut Common,
+        shared: &mut SharedState,
         out: &mut Vec<u8>,
         path: &str,
         message: &[u8],
         op: Op,
     ) {
         let granted = if let Op::Grant(grant) = &op { Some(grant.lease) } else { None };
-        let payload = hash128(&op.encode());
-        if !common.may_repeat(payload) {
+        let payload_hash = hash128(&op.encode());
+        if !shared.try_register_write(payload_hash) {
             return;
         }
-        self.begins(now);
+        self.start_timer(now);
         let stream = self.grpc.call(out, path, message);
-        self.asked.insert(stream, Asked::Lease { payload, granted });
+        self.pending.insert(stream, PendingCall::Lease { payload_hash, granted });
     }
 
-    fn renew(&mut self, now: Nanos, common: &Common, out: &mut Vec<u8>, lease: u64) {
-        self.begins(now);
-        if self.renewals == 0 {
-            self.renewals = self.grpc.begin(out, "/etcdserverpb.Lease/LeaseKeepAlive");
+    fn renew(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, lease: u64) {
+        self.start_timer(now);
+        if self.keep_alive_stream == 0 {
+            self.keep_alive_stream = self.grpc.start_call(out, "/etcdserverpb.Lease/LeaseKeepAlive");
         }
         let mut message = Vec::new();
         put_number(&mut message, 1, lease);
-        self.grpc.say(out, self.renewals, &message, false);
-        self.renewing.push_back((lease, common.judge.renewals(lease)));
+        self.grpc.write_message(out, self.keep_alive_stream, &message, false);
+        self.pending_renewals.push_back((lease, shared.oracle.renewals(lease)));
     }
 
     /// Records a lease's deadline from the TTL just received.
-    fn note_end(&mut self, lease: u64, ttl_s: u64) {
-        self.ends.retain(|lease, _| self.leases.contains(lease));
-        self.ends.insert(lease, self.line.waits_since.plus(Nanos::from_millis(1_000 * ttl_s)));
+    fn record_deadline(&mut self, lease: u64, ttl_s: u64) {
+        self.lease_deadlines.retain(|lease, _| self.leases.contains(lease));
+        self.lease_deadlines.insert(lease, self.conn.waiting_since.plus(Nanos::from_millis(1_000 * ttl_s)));
     }
 
-    fn read(&mut self, now: Nanos, common: &Common, out: &mut Vec<u8>, want: Range) {
-        let (is_local, in_parts) = (self.line.rng.chance(0.3), self.line.rng.chance(0.2));
-        let in_parts = in_parts && want.flags & flag::DESCEND == 0;
+    fn read(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, range: Range) {
+        let (is_local, is_streamed) = (self.conn.rng.chance(0.3), self.conn.rng.chance(0.2));
+        let is_streamed = is_streamed && range.flags & flag::DESCEND == 0;
         let mut message = Vec::new();
-        words::put_range(&mut message, &want);
+        codec::encode_range(&mut message, &range);
         put_number(&mut message, 7, is_local.into());
-        self.begins(now);
-        let path = if in_parts { "/etcdserverpb.KV/RangeStream" } else { "/etcdserverpb.KV/Range" };
+        self.start_timer(now);
+        let path = if is_streamed { "/etcdserverpb.KV/RangeStream" } else { "/etcdserverpb.KV/Range" };
         let stream = self.grpc.call(out, path, &message);
-        let floor = if is_local { self.seen } else { common.told };
-        self.asked.insert(stream, Asked::Read { want, floor, heard: Vec::new(), in_parts });
+        let min_revision = if is_local { self.seen_revision } else { shared.acked_revision };
+        self.pending
+            .insert(stream, PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed });
     }
 
     fn watch(&mut self, now: Nanos, watch: Watch, out: &mut Vec<u8>) {
-        self.begins(now);
-        if self.watching == 0 {
-            self.watching = self.grpc.begin(out, "/etcdserverpb.Watch/Watch");
+        self.start_timer(now);
+        if self.watch_stream == 0 {
+            self.watch_stream = self.grpc.start_call(out, "/etcdserverpb.Watch/Watch");
         }
-        self.grpc.say(out, self.watching, &watch.request(), false);
-        self.creating.push_back(watch);
+        self.grpc.write_message(out, self.watch_stream, &watch.request(), false);
+        self.pending_watches.push_back(watch);
     }
 
-    fn on_message(&mut self, stream: u32, message: Vec<u8>, common: &mut Common) -> Verdict {
-        let shown = if stream == self.watching {
-            self.on_watched(&message, common)?
-        } else if stream == self.renewals {
-            self.on_renewed(&message, common)?
+    fn on_message(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Verdict {
+        let revision = if stream == self.watch_stream {
+            self.on_watch_response(&message, shared)?
+        } else if stream == self.keep_alive_stream {
+            self.on_renewed(&message, shared)?
         } else {
-            return self.on_response(stream, message, common);
+            return self.on_response(stream, message, shared);
         };
-        self.show(shown, common)
+        self.observe_revision(revision, shared)
     }
 
-    fn show(&mut self, revision: u64, common: &mut Common) -> Verdict {
-        if revision > common.judge.model.revision {
+    fn observe_revision(&mut self, revision: u64, shared: &mut SharedState) -> Verdict {
+        if revision > shared.oracle.model.revision {
             return Err(format!(
                 "12: revision {revision} is shown, the log has {}",
-                common.judge.model.revision
+                shared.oracle.model.revision
             ));
         }
-        (self.seen, common.told) = (self.seen.max(revision), common.told.max(revision));
+        (self.seen_revision, shared.acked_revision) =
+            (self.seen_revision.max(revision), shared.acked_revision.max(revision));
         Ok(())
     }
 
-    fn on_response(&mut self, stream: u32, message: Vec<u8>, common: &mut Common) -> Verdict {
-        let revision = words::revision(&message);
-        match self.asked.get_mut(&stream) {
-            Some(Asked::Read { heard, in_parts: true, .. }) => heard.extend_from_slice(within(&message, 1)),
-            Some(Asked::Read { heard, .. }) => *heard = message,
-            Some(Asked::Write { payload, kind, floor }) => {
-                let payload =
-                    payload.ok_or_else(|| format!("12: a request of kind {kind} is not refused"))?;
-                let heard = words::out(*kind, &message);
-                common.judge.judge_response(payload, revision, &heard)?;
-                if revision < *floor {
+    fn on_response(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Verdict {
+        let revision = codec::revision(&message);
+        match self.pending.get_mut(&stream) {
+            Some(PendingCall::Read { response, is_streamed: true, .. }) => {
+                response.extend_from_slice(bytes_field(&message, 1))
+            }
+            Some(PendingCall::Read { response, .. }) => *response = message,
+            Some(PendingCall::Write { payload_hash, kind, min_revision }) => {
+                let payload_hash =
+                    payload_hash.ok_or_else(|| format!("12: a request of kind {kind} is not refused"))?;
+                let response = codec::decode_result(*kind, &message);
+                shared.oracle.check_etcd_write(payload_hash, revision, &response)?;
+                if revision < *min_revision {
                     return Err(format!(
-                        "12: a write is answered at revision {revision}, {floor} had been shown before"
+                        "12: a write is answered at revision {revision}, {min_revision} had been shown before"
                     ));
                 }
-                return self.show(revision, common);
+                return self.observe_revision(revision, shared);
             }
-            Some(Asked::Lease { payload, granted }) => {
-                if !common.judge.has_carried_out(*payload) {
+            Some(PendingCall::Lease { payload_hash, granted }) => {
+                if !shared.oracle.has_applied(*payload_hash) {
                     return Err("5: a lease is granted or revoked, and the log does not have it".into());
                 }
                 if let Some(lease) = *granted {
                     self.leases.push(lease);
-                    self.note_end(lease, number_in(&message, 3));
+                    self.record_deadline(lease, number_in(&message, 3));
                     if self.leases.len() > 4 {
                         self.leases.remove(0);
                     }
                 }
             }
-            Some(Asked::Members | Asked::Unlock) => {}
-            Some(Asked::Lock) => {
-                self.lock = within(&message, 2).to_vec();
-                if self.lock.is_empty() {
+            Some(PendingCall::Members | PendingCall::Unlock) => {}
+            Some(PendingCall::Lock) => {
+                self.lock_key = bytes_field(&message, 2).to_vec();
+                if self.lock_key.is_empty() {
                     return Err(format!("29: a lock without a key: {}", message.escape_ascii()));
                 }
-                common.judge.judge_lock(&self.lock, revision)?;
-                return self.show(revision, common);
+                shared.oracle.check_lock(&self.lock_key, revision)?;
+                return self.observe_revision(revision, shared);
             }
             None => return Err("a response without a request".into()),
         }
         Ok(())
     }
 
-    fn on_ended(&mut self, stream: u32, code: u8, text: &str, common: &mut Common) -> Verdict {
-        if stream == self.watching || stream == self.renewals {
-            self.line.is_off = true;
+    fn on_ended(&mut self, stream: u32, code: u8, text: &str, shared: &mut SharedState) -> Verdict {
+        if stream == self.watch_stream || stream == self.keep_alive_stream {
+            self.conn.should_close = true;
             return if code == UNAVAILABLE {
                 Ok(())
             } else {
                 Err(format!("a stream ends with {code}: {text}"))
             };
         }
-        let asked = self.asked.remove(&stream).ok_or("an unknown stream has ended")?;
-        let wrong = |what: &str| Err(format!("12: {what} ends with {code}: {text}"));
-        common.tally.etcd_replies += 1;
-        match (code, asked) {
-            (UNAVAILABLE, _) | (EXHAUSTED, Asked::Write { .. } | Asked::Lease { .. }) => Ok(()),
-            (0, Asked::Read { want, floor, heard, .. }) => {
-                let revision = words::revision(&heard);
-                let at = if want.revision == 0 { revision } else { want.revision };
-                let mut expected = common.judge.model.range(&Range { revision: at, ..want.clone() });
-                if want.flags & flag::KEYS_ONLY != 0 {
-                    words::leave_out_leases(&mut expected);
+        let pending = self.pending.remove(&stream).ok_or("an unknown stream has ended")?;
+        let unexpected = |call: &str| Err(format!("12: {call} ends with {code}: {text}"));
+        shared.stats.etcd_replies += 1;
+        match (code, pending) {
+            (UNAVAILABLE, _)
+            | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
+            (0, PendingCall::Read { range, min_revision, response, .. }) => {
+                let revision = codec::revision(&response);
+                let read_revision = if range.revision == 0 { revision } else { range.revision };
+                let mut expected =
+                    shared.oracle.model.range(&Range { revision: read_revision, ..range.clone() });
+                if range.flags & flag::KEYS_ONLY != 0 {
+                    codec::clear_leases(&mut expected);
                 }
-                let heard = words::out(arm::RANGE, &heard);
-                if heard != expected || revision < floor {
+                let response = codec::decode_result(op_field::RANGE, &response);
+                if response != expected || revision < min_revision {
                     return Err(format!(
-                        "12: a range shows {} at revision {revision}, and not {}; {floor} had been shown before: {}",
-                        short(&heard),
-                        short(&expected),
-                        short(&want)
+                        "12: a range shows {} at revision {revision}, and not {}; {min_revision} had been shown before: {}",
+                        abbreviate(&response),
+                        abbreviate(&expected),
+                        abbreviate(&range)
                     ));
                 }
-                self.show(revision, common)
+                self.observe_revision(revision, shared)
             }
             (0, _) => Ok(()),
-            (code, Asked::Members) if members::is_answer(code) => Ok(()),
+            (code, PendingCall::Members) if members::is_expected_status(code) => Ok(()),
             // The lease may have expired before or during the wait for the lock.
-            (UNKNOWN | NOT_FOUND | EXHAUSTED, Asked::Lock) | (EXHAUSTED, Asked::Unlock) => Ok(()),
-            (OUT_OF_RANGE, Asked::Read { want, floor, .. }) => {
-                let is_readable = (common.judge.model.compacted..=floor).contains(&want.revision);
-                if is_readable || want.revision == 0 { wrong("a read of what is there") } else { Ok(()) }
-            }
-            (_, Asked::Write { payload: None, .. }) => Ok(()),
-            (_, Asked::Write { payload: Some(payload), .. } | Asked::Lease { payload, .. }) => {
-                match common.judge.has_refused(payload) {
-                    true => Ok(()),
-                    false => wrong("a write that the log does not refuse"),
+            (UNKNOWN | NOT_FOUND | RESOURCE_EXHAUSTED, PendingCall::Lock)
+            | (RESOURCE_EXHAUSTED, PendingCall::Unlock) => Ok(()),
+            (OUT_OF_RANGE, PendingCall::Read { range, min_revision, .. }) => {
+                let is_readable = (shared.oracle.model.compacted..=min_revision).contains(&range.revision);
+                if is_readable || range.revision == 0 {
+                    unexpected("a read of what is there")
+                } else {
+                    Ok(())
                 }
             }
-            _ => wrong("a read"),
+            (_, PendingCall::Write { payload_hash: None, .. }) => Ok(()),
+            (
+                _,
+                PendingCall::Write { payload_hash: Some(payload_hash), .. }
+                | PendingCall::Lease { payload_hash, .. },
+            ) => match shared.oracle.has_rejected(payload_hash) {
+                true => Ok(()),
+                false => unexpected("a write that the log does not refuse"),
+            },
+            _ => unexpected("a read"),
         }
     }
 
     /// Invariant 24: every acknowledged renewal is in the log.
-    fn on_renewed(&mut self, message: &[u8], common: &mut Common) -> Verdict<u64> {
-        let (lease, before) = self.renewing.pop_front().ok_or("a renewal response without a request")?;
-        let (named, ttl) = (number_in(message, 2), number_in(message, 3));
-        common.tally.etcd_replies += 1;
-        if named != lease {
-            return Err(format!("24: lease {named} is renewed, {lease} was to be"));
+    fn on_renewed(&mut self, message: &[u8], shared: &mut SharedState) -> Verdict<u64> {
+        let (lease, renewals_before) =
+            self.pending_renewals.pop_front().ok_or("a renewal response without a request")?;
+        let (response_lease, ttl) = (number_in(message, 2), number_in(message, 3));
+        shared.stats.etcd_replies += 1;
+        if response_lease != lease {
+            return Err(format!("24: lease {response_lease} is renewed, {lease} was to be"));
         }
         match ttl {
-            0 if common.judge.model.leases.contains_key(&lease) => {
+            0 if shared.oracle.model.leases.contains_key(&lease) => {
                 Err(format!("24: lease {lease} is said to be gone, and it lives"))
             }
             0 => {
-                self.leases.retain(|known| *known != lease);
-                Ok(words::revision(message))
+                self.leases.retain(|id| *id != lease);
+                Ok(codec::revision(message))
             }
-            _ if common.judge.renewals(lease) <= before => {
+            _ if shared.oracle.renewals(lease) <= renewals_before => {
                 Err(format!("24: lease {lease} is said to be renewed, and the log does not have it"))
             }
             _ => {
-                common.tally.renewals += 1;
-                self.note_end(lease, ttl);
-                Ok(words::revision(message))
+                shared.stats.renewals += 1;
+                self.record_deadline(lease, ttl);
+                Ok(codec::revision(message))
             }
         }
     }
 
-    fn on_watched(&mut self, message: &[u8], common: &mut Common) -> Verdict<u64> {
-        let (id, revision) = (number_in(message, 2) as i64, words::revision(message));
+    fn on_watch_response(&mut self, message: &[u8], shared: &mut SharedState) -> Verdict<u64> {
+        let (id, revision) = (number_in(message, 2) as i64, codec::revision(message));
         let [created, canceled, compacted] = [3, 4, 5].map(|field| number_in(message, field));
-        let judge = &common.judge;
+        let oracle = &shared.oracle;
         if created != 0 {
-            let mut watch = self.creating.pop_front().ok_or("30: a watch was created without a request")?;
+            let mut watch =
+                self.pending_watches.pop_front().ok_or("30: a watch was created without a request")?;
             if canceled == 0 {
-                watch.on_created(judge, revision);
+                watch.on_created(oracle, revision);
                 self.watches.insert(id, watch);
             }
             return Ok(revision);
         }
         if canceled != 0 {
             let watch = self.watches.remove(&id).ok_or("30: a watch ends that is not open")?;
-            common.tally.compacted += u64::from(compacted != 0);
-            return match watch.ends || compacted != 0 {
+            shared.stats.compacted += u64::from(compacted != 0);
+            return match watch.is_cancelling || compacted != 0 {
                 true => Ok(revision),
-                false => Err(format!("30: a watch ends: {}", within(message, 6).escape_ascii())),
+                false => Err(format!("30: a watch ends: {}", bytes_field(message, 6).escape_ascii())),
             };
         }
         if fields(message).any(|(number, _)| number == 11) {
             let watch = self.watches.get_mut(&id).ok_or("30: events of a watch that is not open")?;
-            common.tally.etcd_events += watch.on_events(judge, message)?;
+            shared.stats.etcd_events += watch.on_events(oracle, message)?;
             return Ok(revision);
         }
-        common.tally.progress += 1;
-        for (at, watch) in &mut self.watches {
-            if (id == -1 || id == *at) && !watch.ends {
-                watch.on_progress(judge, revision)?;
+        shared.stats.progress += 1;
+        for (watch_id, watch) in &mut self.watches {
+            if (id == -1 || id == *watch_id) && !watch.is_cancelling {
+                watch.on_progress(oracle, revision)?;
             }
         }
         Ok(revision)
@@ -487,75 +518,75 @@ impl Etcd {
 }
 
 /// Removes filters and sorts by key, so that the range has only one correct result.
-fn plain(range: &mut Range) {
+fn simplify_range(range: &mut Range) {
     range.flags &= flag::KEYS_ONLY | flag::COUNT_ONLY | flag::DESCEND;
     let Range { key, end, revision, limit, flags, .. } = std::mem::take(range);
     *range = Range { key, end, revision, limit, flags, sort: Sort::Key, ..Range::default() };
 }
 
-impl Talks for Etcd {
-    fn line(&mut self) -> &mut Line {
-        &mut self.line
+impl ProtocolClient for EtcdClient {
+    fn conn(&mut self) -> &mut ClientConn {
+        &mut self.conn
     }
 
-    fn waits(&self) -> bool {
-        !self.asked.is_empty()
-            || !self.renewing.is_empty()
-            || !self.creating.is_empty()
-            || !self.lost.is_empty()
+    fn is_waiting(&self) -> bool {
+        !self.pending.is_empty()
+            || !self.pending_renewals.is_empty()
+            || !self.pending_watches.is_empty()
+            || !self.watches_to_resume.is_empty()
     }
 
-    fn connect(&mut self, now: Nanos, _common: &mut Common) -> Vec<u8> {
-        (self.line.open, self.line.is_off, self.line.waits_since) = (false, false, now);
-        (self.watching, self.renewals, self.seen) = (0, 0, 0);
+    fn connect(&mut self, now: Nanos, _shared: &mut SharedState) -> Vec<u8> {
+        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (false, false, now);
+        (self.watch_stream, self.keep_alive_stream, self.seen_revision) = (0, 0, 0);
         self.grpc.connect()
     }
 
     /// The outcomes of pending writes stay unknown.
-    fn disconnected(&mut self, _common: &mut Common) {
-        (self.line.open, self.line.is_off) = (false, true);
-        self.asked.clear();
-        self.renewing.clear();
-        let watches = std::mem::take(&mut self.watches).into_values().filter(|watch| !watch.ends);
-        self.lost.extend(watches.chain(self.creating.drain(..)).map(Watch::cut_off));
+    fn on_disconnect(&mut self, _shared: &mut SharedState) {
+        (self.conn.is_ready, self.conn.should_close) = (false, true);
+        self.pending.clear();
+        self.pending_renewals.clear();
+        let watches = std::mem::take(&mut self.watches).into_values().filter(|watch| !watch.is_cancelling);
+        self.watches_to_resume.extend(watches.chain(self.pending_watches.drain(..)).map(Watch::rewind));
     }
 
-    fn talk(&mut self, now: Nanos, common: &mut Common, eager: bool) -> Vec<u8> {
+    fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {
         let mut out = Vec::new();
-        while eager && self.asked.len() < common.taste.depth {
-            self.wish(now, common, &mut out);
-            if self.line.rng.chance(0.5) {
+        while is_active && self.pending.len() < shared.workload.pipeline_depth {
+            self.send_random_request(now, shared, &mut out);
+            if self.conn.rng.chance(0.5) {
                 break;
             }
         }
         out
     }
 
-    fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>> {
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
         let mut out = Vec::new();
-        let of_client = |why: String, at: usize| format!("{why} (etcd client {at})");
-        let at = self.line.at;
-        for heard in self.grpc.hear(bytes, &mut out).map_err(|why| of_client(why, at))? {
-            self.line.waits_since = now;
-            let judged = match heard {
-                Heard::Ready => {
-                    self.line.open = true;
-                    for watch in std::mem::take(&mut self.lost) {
+        let with_client = |error: String, client_id: usize| format!("{error} (etcd client {client_id})");
+        let client_id = self.conn.client_id;
+        for event in self.grpc.receive(bytes, &mut out).map_err(|error| with_client(error, client_id))? {
+            self.conn.waiting_since = now;
+            let verdict = match event {
+                GrpcEvent::Ready => {
+                    self.conn.is_ready = true;
+                    for watch in std::mem::take(&mut self.watches_to_resume) {
                         self.watch(now, watch, &mut out);
                     }
                     Ok(())
                 }
-                Heard::Message(stream, message) => self.on_message(stream, message, common),
-                Heard::Ended(stream, code, text) => self.on_ended(stream, code, &text, common),
+                GrpcEvent::Message(stream, message) => self.on_message(stream, message, shared),
+                GrpcEvent::Ended(stream, code, text) => self.on_ended(stream, code, &text, shared),
             };
-            judged.map_err(|why| of_client(why, at))?;
+            verdict.map_err(|error| with_client(error, client_id))?;
         }
         Ok(out)
     }
 
-    fn lacks(&self, common: &Common) -> Option<String> {
-        let mut watches = self.watches.values().filter(|watch| !watch.ends);
-        let missed = watches.find_map(|watch| watch.lacks(&common.judge.model, u64::MAX))?;
-        Some(format!("client {} watches and did not receive {}", self.line.at, short(missed)))
+    fn missed_event(&self, shared: &SharedState) -> Option<String> {
+        let mut watches = self.watches.values().filter(|watch| !watch.is_cancelling);
+        let missed = watches.find_map(|watch| watch.first_missed(&shared.oracle.model, u64::MAX))?;
+        Some(format!("client {} watches and did not receive {}", self.conn.client_id, abbreviate(missed)))
     }
 }

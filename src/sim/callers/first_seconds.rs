@@ -1,13 +1,14 @@
 //! Worlds in which clients of every door use a node from its first accepted connection (`--first-seconds`).
 //!
-//! When a node starts, some of the ordinary clients move to it, and the usual oracles check their answers. The `readers` send
-//! it local reads, for two more invariants:
+//! When a node starts, some of the ordinary clients move to it, and the usual oracles check their responses. The `readers` send
+//! it local reads to check two more invariants:
 //!
-//! - 37: a local read never shows an older state than the node must know.
-//! - 38: a node that must know a state answers local reads, with or without a leader.
+//! - 37: a local read never shows a state older than the node's required state.
+//! - 38: a node that has a required state serves local reads, with or without a leader.
 //!
-//! A node must know each state that it had applied `SETTLING` before it was killed. The oracle samples the state machines and
-//! does not trust the commit index on disk. These worlds have no disk faults, because a damaged disk may forget that index.
+//! The required state includes everything that the node had applied at least `SETTLE_TIME` before it was killed. The oracle
+//! samples the state machines and does not trust the commit index on disk. These worlds have no disk faults, because a damaged
+//! disk may lose that index.
 
 mod readers;
 
@@ -17,54 +18,55 @@ use quorate_base::ports::Net;
 use quorate_base::{ConnId, Incarnation, Nanos, NodeId};
 use readers::{Door, Progress, Reader};
 
-use super::Whereabouts;
-use crate::faults::{Fault, Swarm};
-use crate::net::{NetNews, address, caller};
+use super::DialState;
+use crate::faults::{Fault, SwarmConfig};
+use crate::net::{OwnedNetEvent, address, caller_id};
 use crate::phases::Phase;
-use crate::run::Scheme;
+use crate::run::Scenario;
 use crate::world::{Event, World};
 
-/// The interval of samples and reads.
+/// The interval between samples, and between reads.
 const TICK: Nanos = Nanos(20_000_000);
 /// A node has this long to record on its disk that a batch is committed.
-const SETTLING: Nanos = Nanos(300_000_000);
+const SETTLE_TIME: Nanos = Nanos(300_000_000);
 /// The readers use a node for this long after its start.
 const FIRST_SECONDS: Nanos = Nanos(2_000_000_000);
-/// The time limit of a local read. It includes loading the snapshot and replaying the log.
+/// The timeout of a local read. It includes loading the snapshot and replaying the log.
 const READ_TIMEOUT: Nanos = Nanos(500_000_000);
 
+/// The state of the `--first-seconds` scenario, which checks local reads right after a node starts.
 #[derive(Default)]
 pub struct FirstSeconds {
-    nodes: BTreeMap<NodeId, Observed>,
-    /// By the token of the dial.
-    reads: BTreeMap<u64, Read>,
-    dials: u64,
+    nodes: BTreeMap<NodeId, NodeRecord>,
+    /// The pending reads, keyed by dial token.
+    reads: BTreeMap<u64, PendingRead>,
+    dial_count: u64,
     outage: Outage,
 }
 
 /// The oracle's record of one data directory and its latest process.
-struct Observed {
+struct NodeRecord {
     incarnation: Incarnation,
-    life: u64,
-    started: Nanos,
-    /// The samples of this process that are younger than `SETTLING`.
-    recent: VecDeque<(Nanos, Progress)>,
+    boot: u64,
+    started_at: Nanos,
+    /// The samples of this process that are younger than `SETTLE_TIME`.
+    recent_samples: VecDeque<(Nanos, Progress)>,
     /// The state that survives a restart.
-    settled: Progress,
+    durable: Progress,
     /// The oldest state that this process may show.
-    floor: Progress,
+    min_progress: Progress,
 }
 
-struct Read {
+struct PendingRead {
     node: NodeId,
-    life: u64,
+    boot: u64,
     conn: Option<ConnId>,
-    sent: Nanos,
-    must_be_answered: bool,
+    sent_at: Nanos,
+    requires_response: bool,
     reader: Reader,
 }
 
-/// A scripted fault: all members are killed, and one returns alone. No other fault begins meanwhile.
+/// A scripted fault in which all members are killed and one restarts before the others. No other fault begins meanwhile.
 #[derive(Clone, Copy, Default)]
 enum Outage {
     #[default]
@@ -73,77 +75,78 @@ enum Outage {
     EndsAt(Nanos),
 }
 
-impl Swarm {
-    /// Adds clients of all doors, and removes the faults that excuse an old or a late answer.
+impl SwarmConfig {
+    /// Adds clients of all doors, and disables the faults that could legitimately cause a stale or late response.
     pub fn for_first_seconds(&mut self) {
         use Fault::*;
-        let usable =
+        let allowed_faults =
             [Isolate, IsolateLeader, Minority, OneWay, Flap, WallJump, Transfer, Members, Wipe, Snapshot];
-        self.kinds.retain(|kind| usable.contains(kind));
-        self.kinds.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
-        self.habits.reform();
-        (self.weather.loss, self.weather.reset) = (0.0, 0.0);
-        (self.has_keepers, self.has_etcds, self.has_consuls, self.has_dns) = (true, true, true, true);
+        self.enabled_faults.retain(|kind| allowed_faults.contains(kind));
+        self.enabled_faults.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
+        self.disk_options.clear_faults();
+        (self.net_options.loss_rate, self.net_options.reset_rate) = (0.0, 0.0);
+        (self.has_zk_clients, self.has_etcd_clients, self.has_consul_clients, self.has_dns) =
+            (true, true, true, true);
     }
 }
 
 impl World {
     pub fn with_first_seconds(seed: u64) -> World {
-        let mut world = World::with_callers(seed, Scheme::FirstSeconds);
+        let mut world = World::with_callers(seed, Scenario::FirstSeconds);
         world.first_seconds = Some(Box::default());
-        // These worlds have many clients and long storms. A low request rate keeps them quick.
-        world.clients.manners.rest_us = TICK.0 / 1_000;
-        world.callers.iter_mut().for_each(|callers| callers.rest_us = TICK.0 / 1_000);
+        // These worlds have many clients and a long fault phase. A low request rate keeps them fast.
+        world.clients.options.think_time_us = TICK.0 / 1_000;
+        world.callers.iter_mut().for_each(|callers| callers.think_time_us = TICK.0 / 1_000);
         Door::ALL.into_iter().for_each(|door| world.net.start(door.machine()));
         world.schedule(TICK, Event::FirstSeconds);
         world
     }
 
-    /// Lends out the state of the search. Returns `None` in other worlds.
-    fn with_search<T>(&mut self, work: impl FnOnce(&mut FirstSeconds, &mut World) -> T) -> Option<T> {
-        let mut search = self.first_seconds.take()?;
+    /// Runs `work` with the scenario's state temporarily moved out of the world. Returns `None` in other scenarios.
+    fn with_scenario<T>(&mut self, work: impl FnOnce(&mut FirstSeconds, &mut World) -> T) -> Option<T> {
+        let mut scenario = self.first_seconds.take()?;
         self.net.now = self.now;
-        let result = work(&mut search, self);
-        self.first_seconds = Some(search);
+        let result = work(&mut scenario, self);
+        self.first_seconds = Some(scenario);
         Some(result)
     }
 
     /// Sends clients to a node that has just started.
-    pub(crate) fn rush_to(&mut self, node: NodeId) {
-        self.with_search(|search, world| {
-            search.on_start(world, node);
-            search.begin_reads(world, node);
+    pub(crate) fn send_clients_to(&mut self, node: NodeId) {
+        self.with_scenario(|scenario, world| {
+            scenario.on_start(world, node);
+            scenario.begin_reads(world, node);
             world.move_callers_to(node);
-            if world.dice.chance(0.5) {
+            if world.fault_rng.chance(0.5) {
                 // Connections and requests queue up in the kernel before the first turn.
                 world.machine(node).paused_until = world.now.plus(TICK);
-                let life = world.machine(node).life;
-                world.schedule(TICK, Event::Resume { node, life });
+                let boot = world.machine(node).boot;
+                world.schedule(TICK, Event::Resume { node, boot });
             }
         });
     }
 
     fn move_callers_to(&mut self, node: NodeId) {
         let Some(mut callers) = self.callers.take() else { return };
-        for (at, seat) in &mut callers.list {
-            if self.phase == Phase::Storm && self.dice.chance(0.4) {
-                if matches!(seat.place, Whereabouts::In(_)) {
-                    self.hang_up(seat, &mut callers.common);
+        for (client_id, slot) in &mut callers.slots {
+            if self.phase == Phase::Faults && self.fault_rng.chance(0.4) {
+                if matches!(slot.state, DialState::Connected(_)) {
+                    self.disconnect_caller(slot, &mut callers.shared);
                 }
-                seat.dials += 1;
-                (seat.place, seat.dialled_at) = (Whereabouts::Dialling(seat.dials), self.now);
-                self.net.of(caller(*at)).dial(seat.dials, address(node));
+                slot.dial_count += 1;
+                (slot.state, slot.dialled_at) = (DialState::Dialling(slot.dial_count), self.now);
+                self.net.for_node(caller_id(*client_id)).dial(slot.dial_count, address(node));
             }
         }
         self.callers = Some(callers);
     }
 
     pub(crate) fn step_first_seconds(&mut self) {
-        self.with_search(|search, world| {
-            search.end_late_reads(world);
-            for node in world.doors() {
-                if search.sample(world, node).is_some_and(|age| age < FIRST_SECONDS) {
-                    search.begin_reads(world, node);
+        self.with_scenario(|scenario, world| {
+            scenario.expire_reads(world);
+            for node in world.endpoints() {
+                if scenario.sample(world, node).is_some_and(|age| age < FIRST_SECONDS) {
+                    scenario.begin_reads(world, node);
                 }
             }
         });
@@ -151,126 +154,131 @@ impl World {
     }
 
     /// Called when a fault is due. Returns true if an outage takes its place.
-    pub(crate) fn play_outage(&mut self) -> bool {
-        let is_playing = self.with_search(|search, world| {
-            search.outage = match search.outage {
-                Outage::None if world.dice.chance(0.15) => {
-                    Outage::BeginsAt(world.now.plus(Nanos(2 * SETTLING.0)))
+    pub(crate) fn step_outage(&mut self) -> bool {
+        let is_active = self.with_scenario(|scenario, world| {
+            scenario.outage = match scenario.outage {
+                Outage::None if world.fault_rng.chance(0.15) => {
+                    Outage::BeginsAt(world.now.plus(Nanos(2 * SETTLE_TIME.0)))
                 }
-                Outage::BeginsAt(time) if time <= world.now => Outage::EndsAt(world.leave_one_alone()),
+                Outage::BeginsAt(time) if time <= world.now => Outage::EndsAt(world.restart_one_alone()),
                 Outage::EndsAt(time) if time <= world.now => Outage::None,
                 unchanged => unchanged,
             };
-            !matches!(search.outage, Outage::None)
+            !matches!(scenario.outage, Outage::None)
         });
-        is_playing.unwrap_or(false)
+        is_active.unwrap_or(false)
     }
 
-    /// Kills all members and restarts one. Returns when the others restart.
-    fn leave_one_alone(&mut self) -> Nanos {
-        let members = self.doors();
-        let (first, power) = (*self.dice.pick(&members), self.dice.chance(0.5));
-        let span = READ_TIMEOUT.plus(Nanos::from_millis(self.dice.between(100, 1_000)));
-        self.say(|| format!("all members are killed, and node {first} returns alone"));
-        self.tally.outages += 1;
+    /// Kills all members and restarts one. Returns the time at which the others restart.
+    fn restart_one_alone(&mut self) -> Nanos {
+        let members = self.endpoints();
+        let (first, is_power_loss) = (*self.fault_rng.pick(&members), self.fault_rng.chance(0.5));
+        let downtime = READ_TIMEOUT.plus(Nanos::from_millis(self.fault_rng.between(100, 1_000)));
+        self.log(|| format!("all members are killed, and node {first} returns alone"));
+        self.stats.outages += 1;
         for node in members {
-            self.kill(node, power);
-            self.start_after(node, if node == first { TICK } else { span });
+            self.kill(node, is_power_loss);
+            self.start_after(node, if node == first { TICK } else { downtime });
         }
-        self.now.plus(span)
+        self.now.plus(downtime)
     }
 
     /// Delivers a network event to a reader, or else to an ordinary client.
-    pub(crate) fn tell_reader_or_caller(&mut self, at: usize, news: NetNews) {
-        let Some(door) = Door::ALL.into_iter().find(|door| door.machine() == caller(at)) else {
-            return self.tell_caller(at, news);
+    pub(crate) fn deliver_to_reader_or_caller(&mut self, client_id: usize, event: OwnedNetEvent) {
+        let Some(door) = Door::ALL.into_iter().find(|door| door.machine() == caller_id(client_id)) else {
+            return self.deliver_to_caller(client_id, event);
         };
-        self.with_search(|search, world| search.on_news(world, door, news));
+        self.with_scenario(|scenario, world| scenario.on_net_event(world, door, event));
     }
 }
 
 impl FirstSeconds {
     fn on_start(&mut self, world: &mut World, node: NodeId) {
-        let (incarnation, life) = (world.machine(node).incarnation, world.machine(node).life);
-        let (settled, floor) = match self.nodes.remove(&node) {
-            Some(before) if before.incarnation == incarnation => (before.settled, before.settled),
+        let (incarnation, boot) = (world.machine(node).incarnation, world.machine(node).boot);
+        let (durable, min_progress) = match self.nodes.remove(&node) {
+            Some(previous) if previous.incarnation == incarnation => (previous.durable, previous.durable),
             // A new member first catches up with a leader, and any of the other nodes may be that leader.
             _ => (
                 Progress::default(),
-                self.nodes.values().map(|other| other.settled).min().unwrap_or_default(),
+                self.nodes.values().map(|other| other.durable).min().unwrap_or_default(),
             ),
         };
-        let recent = VecDeque::new();
-        self.nodes.insert(node, Observed { incarnation, life, started: world.now, recent, settled, floor });
+        let recent_samples = VecDeque::new();
+        self.nodes.insert(
+            node,
+            NodeRecord { incarnation, boot, started_at: world.now, recent_samples, durable, min_progress },
+        );
     }
 
     /// Records the state of a running node. Returns the age of its process.
     fn sample(&mut self, world: &mut World, node: NodeId) -> Option<Nanos> {
-        let progress = Progress::of(&world.machine(node).process.as_ref()?.core.apply);
+        let progress = Progress::from_apply(&world.machine(node).process.as_ref()?.core.apply);
         let observed = self.nodes.get_mut(&node)?;
-        observed.floor = observed.floor.max(progress);
-        observed.recent.push_back((world.now, progress));
-        while let Some(&(time, progress)) = observed.recent.front()
-            && world.now.since(time) >= SETTLING
+        observed.min_progress = observed.min_progress.max(progress);
+        observed.recent_samples.push_back((world.now, progress));
+        while let Some(&(time, progress)) = observed.recent_samples.front()
+            && world.now.since(time) >= SETTLE_TIME
         {
-            observed.settled = observed.settled.max(progress);
-            observed.recent.pop_front();
+            observed.durable = observed.durable.max(progress);
+            observed.recent_samples.pop_front();
         }
-        Some(world.now.since(observed.started))
+        Some(world.now.since(observed.started_at))
     }
 
     /// Begins a read at each door of the node that has none pending.
     fn begin_reads(&mut self, world: &mut World, node: NodeId) {
-        let Observed { life, settled, floor, .. } = self.nodes[&node];
+        let NodeRecord { boot, durable, min_progress, .. } = self.nodes[&node];
         for door in Door::ALL {
-            if self.reads.values().all(|read| (read.node, read.life, read.reader.door) != (node, life, door))
+            if self.reads.values().all(|read| (read.node, read.boot, read.reader.door) != (node, boot, door))
             {
-                self.dials += 1;
-                let (reader, must_be_answered) = (Reader::new(door, floor), settled.opens(door));
+                self.dial_count += 1;
+                let (reader, requires_response) = (Reader::new(door, min_progress), durable.must_serve(door));
                 self.reads.insert(
-                    self.dials,
-                    Read { node, life, conn: None, sent: world.now, must_be_answered, reader },
+                    self.dial_count,
+                    PendingRead { node, boot, conn: None, sent_at: world.now, requires_response, reader },
                 );
-                world.net.of(door.machine()).dial(self.dials, address(node));
+                world.net.for_node(door.machine()).dial(self.dial_count, address(node));
             }
         }
     }
 
-    fn end_late_reads(&mut self, world: &mut World) {
+    fn expire_reads(&mut self, world: &mut World) {
         let now = world.now;
-        for (_, read) in self.reads.extract_if(.., |_, read| now.since(read.sent) > READ_TIMEOUT) {
+        for (_, read) in self.reads.extract_if(.., |_, read| now.since(read.sent_at) > READ_TIMEOUT) {
             let (node, door) = (read.node, read.reader.door);
-            if read.must_be_answered && world.machine(node).life == read.life {
-                let (ms, doing) = (READ_TIMEOUT.as_millis(), world.doing(node));
+            if read.requires_response && world.machine(node).boot == read.boot {
+                let (ms, activity) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
                 world.fail(format!(
-                    "38: node {node} does not answer a local read ({door:?}) within {ms} ms: {doing}"
+                    "38: node {node} does not answer a local read ({door:?}) within {ms} ms: {activity}"
                 ));
             }
-            read.conn.into_iter().for_each(|conn| world.net.of(door.machine()).close(conn));
+            read.conn.into_iter().for_each(|conn| world.net.for_node(door.machine()).close(conn));
         }
     }
 
-    /// A read whose connection fails stays pending until its time limit.
-    fn on_news(&mut self, world: &mut World, door: Door, news: NetNews) -> Option<()> {
-        let uses = |read: &Read, conn| (read.reader.door, read.conn) == (door, Some(conn));
-        match news {
-            NetNews::Dialled { token, conn } => match self.reads.get_mut(&token) {
+    /// Handles a reader's network event. A read whose connection fails stays pending until it times out.
+    fn on_net_event(&mut self, world: &mut World, door: Door, event: OwnedNetEvent) -> Option<()> {
+        let uses_conn = |read: &PendingRead, conn| (read.reader.door, read.conn) == (door, Some(conn));
+        match event {
+            OwnedNetEvent::Dialled { token, conn } => match self.reads.get_mut(&token) {
                 Some(read) => {
                     read.conn = Some(conn);
-                    world.net.of(door.machine()).send(conn, read.reader.request());
+                    world.net.for_node(door.machine()).send(conn, read.reader.request());
                 }
-                None => world.net.of(door.machine()).close(conn),
+                None => world.net.for_node(door.machine()).close(conn),
             },
-            NetNews::Ended { conn, .. } => self.reads.values_mut().find(|read| uses(read, conn))?.conn = None,
-            NetNews::Bytes { conn, bytes } => {
-                let (&token, read) = self.reads.iter_mut().find(|(_, read)| uses(read, conn))?;
-                if let Err(why) = read.reader.receive(&bytes, &mut world.callers.as_mut()?.common)? {
-                    world.fail(format!("{why} ({door:?} reader of node {})", read.node));
+            OwnedNetEvent::Closed { conn, .. } => {
+                self.reads.values_mut().find(|read| uses_conn(read, conn))?.conn = None
+            }
+            OwnedNetEvent::Bytes { conn, bytes } => {
+                let (&token, read) = self.reads.iter_mut().find(|(_, read)| uses_conn(read, conn))?;
+                if let Err(error) = read.reader.receive(&bytes, &mut world.callers.as_mut()?.shared)? {
+                    world.fail(format!("{error} ({door:?} reader of node {})", read.node));
                 }
                 let has_no_leader =
                     world.machine(read.node).replica().is_some_and(|replica| replica.leader().is_none());
-                *door.counter(&mut world.tally) += u64::from(has_no_leader);
-                world.net.of(door.machine()).close(conn);
+                *door.counter(&mut world.stats) += u64::from(has_no_leader);
+                world.net.for_node(door.machine()).close(conn);
                 self.reads.remove(&token);
             }
             _ => {}

@@ -1,4 +1,4 @@
-//! `quorate-sim`: runs simulated worlds by their seeds, on several threads.
+//! `quorate-sim` runs one simulated world per seed, on several threads.
 
 mod threads;
 
@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use quorate_base::planted::{self, Bug};
-use quorate_sim::run::{self, Run, Scheme};
-use quorate_sim::tally::Tally;
+use quorate_sim::run::{self, RunResult, Scenario};
+use quorate_sim::stats::Stats;
 
-/// Run virtual clusters with faults drawn from seeds, and check that they keep all guarantees.
+/// Run virtual clusters with random faults derived from seeds, and check that they keep all guarantees.
 #[derive(clap::Parser, Clone, Debug)]
 #[command(name = "quorate-sim", version)]
 pub struct Args {
@@ -39,7 +39,7 @@ pub struct Args {
     /// Run worlds with clients of the native door, on machines with several cores.
     #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul"])]
     pub cores: bool,
-    /// Run worlds with strangers that try to pass for members.
+    /// Run worlds with unauthenticated peers that try to impersonate members.
     #[arg(long, conflicts_with_all = ["sessions", "realms", "etcd", "consul", "cores"])]
     pub strangers: bool,
     /// Run worlds in which clients of all doors use each node from the moment it starts.
@@ -59,154 +59,159 @@ pub struct Args {
     pub threads: usize,
 }
 
-/// With this many seeds, every kind of event must have happened.
-const ENOUGH: u64 = 300;
+/// A sweep of at least this many seeds fails if a required kind of event never occurs.
+const COVERAGE_SEEDS_MIN: u64 = 300;
 
-/// Exit status 1 if any seed has failed; with planted bugs, if any of them was not found.
+/// Exits with status 1 if a seed fails or, with planted bugs, if a bug is not found.
 fn main() -> ExitCode {
     // SAFETY: restores the default action of a signal before any other thread runs, so that a closed pipe ends the trace quietly.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
-    let Err(why) = run(clap::Parser::parse()) else { return ExitCode::SUCCESS };
-    eprintln!("quorate-sim: {why}");
+    let Err(failure) = run(clap::Parser::parse()) else { return ExitCode::SUCCESS };
+    eprintln!("quorate-sim: {failure}");
     ExitCode::FAILURE
 }
 
 fn run(args: Args) -> Result<(), String> {
-    keep_memory();
-    let bugs = args.planted()?;
+    retain_freed_memory();
+    let bugs = args.bugs_to_plant()?;
     match args.seed {
         Some(seed) => args.run_one(seed, bugs.first().copied()),
         None if bugs.is_empty() => args.sweep(),
-        None => args.hunt(&bugs),
+        None => args.search_bugs(&bugs),
     }
 }
 
 /// Keeps freed memory in the process for the disks of the next world. Returning it to the kernel in between took a quarter of the
 /// time.
-fn keep_memory() {
-    for what in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+fn retain_freed_memory() {
+    for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
         // SAFETY: sets two options of the allocator before any other thread runs.
-        unsafe { libc::mallopt(what, 1 << 30) };
+        unsafe { libc::mallopt(option, 1 << 30) };
     }
 }
 
 impl Args {
     fn run_one(&self, seed: u64, bug: Option<Bug>) -> Result<(), String> {
         planted::choose(bug);
-        let run = run::run(self.scheme(bug), seed, self.trace);
-        println!("seed {seed}: trace {:016x}, {}", run.hash, run.shape);
-        verdict(u64::from(complain(self.scheme(bug), seed, &Ok(run))))
+        let run = run::run(self.scenario(bug), seed, self.trace);
+        println!("seed {seed}: trace {:016x}, {}", run.hash, run.summary);
+        exit_result(u64::from(report_failure(self.scenario(bug), seed, &Ok(run))))
     }
 
-    /// The kind of world to run. Each bug has its own kind.
-    fn scheme(&self, bug: Option<Bug>) -> Scheme {
+    /// Returns the scenario to run. A planted bug determines the scenario and overrides the flags.
+    fn scenario(&self, bug: Option<Bug>) -> Scenario {
         match bug {
-            Some(bug) => Scheme::of(bug),
-            None if self.sessions => Scheme::Sessions,
-            None if self.realms => Scheme::Realms,
-            None if self.etcd => Scheme::Etcd,
-            None if self.consul => Scheme::Consul,
-            None if self.cores => Scheme::Cores,
-            None if self.strangers => Scheme::Strangers,
-            None if self.first_seconds => Scheme::FirstSeconds,
-            None => Scheme::Plain,
+            Some(bug) => Scenario::for_bug(bug),
+            None if self.sessions => Scenario::Sessions,
+            None if self.realms => Scenario::Realms,
+            None if self.etcd => Scenario::Etcd,
+            None if self.consul => Scenario::Consul,
+            None if self.cores => Scenario::Cores,
+            None if self.strangers => Scenario::Outsiders,
+            None if self.first_seconds => Scenario::FirstSeconds,
+            None => Scenario::Plain,
         }
     }
 
     /// The bugs to plant: none, one by its name, or all.
-    fn planted(&self) -> Result<Vec<Bug>, String> {
+    fn bugs_to_plant(&self) -> Result<Vec<Bug>, String> {
         let names: Vec<&str> = Bug::ALL.iter().map(|bug| bug.name()).collect();
         let bugs = match &self.bug {
             Some(name) => vec![Bug::from_name(name).ok_or(format!("the bugs are: {}", names.join(" ")))?],
-            None if self.bugs => Bug::ALL.iter().copied().filter(|bug| !bug.is_of_searches()).collect(),
+            None if self.bugs => Bug::ALL.iter().copied().filter(|bug| !bug.is_found_by_searches()).collect(),
             None => Vec::new(),
         };
         if bugs.is_empty() || planted::ENABLED {
             return Ok(bugs);
         }
-        let what = self.bug.as_ref().map_or("--bugs".into(), |name| format!("--bug {name}"));
+        let flag = self.bug.as_ref().map_or("--bugs".into(), |name| format!("--bug {name}"));
         Err(format!(
-            "this build has no planted bugs; run `cargo run --release -p quorate-sim --features planted -- {what} \
+            "this build has no planted bugs; run `cargo run --release -p quorate-sim --features planted -- {flag} \
              --seeds {}`",
             self.seeds
         ))
     }
 
     fn sweep(&self) -> Result<(), String> {
-        let scheme = self.scheme(None);
+        let scenario = self.scenario(None);
         let started = Instant::now();
-        let mut next = self.first..self.first + self.seeds;
-        let (mut done, mut failures, mut tally) = (0, 0, Tally::default());
-        threads::work(
+        let mut seeds = self.first..self.first + self.seeds;
+        let (mut completed, mut failures, mut stats) = (0, 0, Stats::default());
+        threads::run_jobs(
             self.threads,
-            move || next.next().map(|seed| (None, scheme, seed)),
+            move || seeds.next().map(|seed| (None, scenario, seed)),
             |_, seed, result| {
-                done += 1;
+                completed += 1;
                 if let Ok(run) = &result {
-                    tally.add(&run.tally);
+                    stats.add(&run.stats);
                 }
-                failures += u64::from(complain(scheme, seed, &result));
+                failures += u64::from(report_failure(scenario, seed, &result));
             },
         );
-        print!("{tally}");
-        let missing: Vec<&str> =
-            tally.required(scheme).iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name).collect();
+        print!("{stats}");
+        let missing: Vec<&str> = stats
+            .required_counters(scenario)
+            .iter()
+            .filter(|(_, count)| *count == 0)
+            .map(|(name, _)| *name)
+            .collect();
         let seconds = started.elapsed().as_secs_f64();
-        println!("{seconds:.1} s, {:.1} seeds/s", done as f64 / seconds);
-        if self.seeds >= ENOUGH && !missing.is_empty() {
+        println!("{seconds:.1} s, {:.1} seeds/s", completed as f64 / seconds);
+        if self.seeds >= COVERAGE_SEEDS_MIN && !missing.is_empty() {
             println!("never happened: {}", missing.join(", "));
             failures += 1;
         }
-        println!("{done} seeds, {failures} failures");
-        verdict(failures)
+        println!("{completed} seeds, {failures} failures");
+        exit_result(failures)
     }
 
     /// Runs the seeds of each bug one after the other until one finds it. Several bugs are searched in parallel.
-    fn hunt(&self, bugs: &[Bug]) -> Result<(), String> {
-        let hunts: Vec<Hunt> = bugs.iter().map(|&bug| Hunt { bug, next: self.first, busy: false }).collect();
-        let hunts = Arc::new(Mutex::new(hunts));
-        let last = self.first + self.seeds;
+    fn search_bugs(&self, bugs: &[Bug]) -> Result<(), String> {
+        let searches: Vec<BugSearch> =
+            bugs.iter().map(|&bug| BugSearch { bug, next_seed: self.first, is_running: false }).collect();
+        let searches = Arc::new(Mutex::new(searches));
+        let end_seed = self.first + self.seeds;
         let (mut found, mut missed) = (Vec::new(), Vec::new());
-        let give = {
-            let hunts = hunts.clone();
+        let next_job = {
+            let searches = searches.clone();
             move || {
-                let mut hunts = hunts.lock().expect("no thread dies holding it");
-                let hunt = hunts.iter_mut().find(|hunt| !hunt.busy)?;
-                hunt.busy = true;
-                Some((Some(hunt.bug), Scheme::of(hunt.bug), hunt.next))
+                let mut searches = searches.lock().expect("no thread dies holding it");
+                let search = searches.iter_mut().find(|search| !search.is_running)?;
+                search.is_running = true;
+                Some((Some(search.bug), Scenario::for_bug(search.bug), search.next_seed))
             }
         };
-        threads::work(self.threads, give, |bug, seed, result| {
+        threads::run_jobs(self.threads, next_job, |bug, seed, result| {
             let bug = bug.expect("every job of a hunt has a bug");
-            let mut hunts = hunts.lock().expect("no thread dies holding it");
-            let place = hunts.iter().position(|hunt| hunt.bug == bug).expect("it was given out");
-            let why = result.map_or_else(Some, |run| run.failure);
-            let hunt = &mut hunts[place];
-            (hunt.next, hunt.busy) = (seed + 1, false);
-            let (name, left) = (bug.name(), hunts.len() - 1);
-            match why {
-                Some(why) => {
-                    eprintln!("{name}: found by seed {seed}, {left} are left");
-                    found.push((bug, seed, why));
+            let mut searches = searches.lock().expect("no thread dies holding it");
+            let index = searches.iter().position(|search| search.bug == bug).expect("it was given out");
+            let failure = result.map_or_else(Some, |run| run.failure);
+            let search = &mut searches[index];
+            (search.next_seed, search.is_running) = (seed + 1, false);
+            let (name, remaining) = (bug.name(), searches.len() - 1);
+            match failure {
+                Some(failure) => {
+                    eprintln!("{name}: found by seed {seed}, {remaining} are left");
+                    found.push((bug, seed, failure));
                 }
-                None if seed + 1 == last => {
-                    eprintln!("{name}: NOT found, {left} are left");
+                None if seed + 1 == end_seed => {
+                    eprintln!("{name}: NOT found, {remaining} are left");
                     missed.push(bug);
                 }
                 None => return,
             }
-            hunts.remove(place);
+            searches.remove(index);
         });
         found.sort_by_key(|(bug, ..)| Bug::ALL.iter().position(|other| other == bug));
         println!("| bug | first seed | what it says |\n|---|---:|---|");
-        for (bug, seed, why) in &found {
-            let why: String = why.chars().take(110).collect();
-            println!("| {} | {seed} | {} |", bug.name(), why.replace('|', "/").replace('\n', " "));
+        for (bug, seed, failure) in &found {
+            let failure: String = failure.chars().take(110).collect();
+            println!("| {} | {seed} | {} |", bug.name(), failure.replace('|', "/").replace('\n', " "));
         }
         println!("\n| oracle | planted bugs that turn it red first |\n|---|---|");
         let mut by_oracle: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for (bug, _, why) in &found {
-            by_oracle.entry(oracle(why)).or_default().push(bug.name());
+        for (bug, _, failure) in &found {
+            by_oracle.entry(failed_oracle(failure)).or_default().push(bug.name());
         }
         for (oracle, bugs) in by_oracle {
             println!("| {oracle} | {} |", bugs.join(", "));
@@ -220,26 +225,26 @@ impl Args {
     }
 }
 
-/// The check that has failed: an invariant by its number, or an assertion of the code.
-fn oracle(why: &str) -> String {
-    let (head, _) = why.split_once(": ").unwrap_or((why, ""));
+/// Classifies a failure message as a numbered invariant, a node that halted, or a failed assertion.
+fn failed_oracle(failure: &str) -> String {
+    let (prefix, _) = failure.split_once(": ").unwrap_or((failure, ""));
     let is_number = |part: &str| ["A", "O"].contains(&part) || part.parse::<u32>().is_ok();
-    match head.split(", ").all(is_number) {
-        true => head.to_owned(),
-        false if why.starts_with("node") => "a node that stops or will not start".into(),
+    match prefix.split(", ").all(is_number) {
+        true => prefix.to_owned(),
+        false if failure.starts_with("node") => "a node that stops or will not start".into(),
         false => "an assertion of the code".into(),
     }
 }
 
 /// The state of the search for one bug.
-struct Hunt {
+struct BugSearch {
     bug: Bug,
-    next: u64,
+    next_seed: u64,
     /// A seed of this bug is being run.
-    busy: bool,
+    is_running: bool,
 }
 
-fn verdict(failures: u64) -> Result<(), String> {
+fn exit_result(failures: u64) -> Result<(), String> {
     match failures {
         0 => Ok(()),
         1 => Err("a check failed; replay the seed with --seed and --trace".into()),
@@ -248,23 +253,23 @@ fn verdict(failures: u64) -> Result<(), String> {
 }
 
 /// Prints a failure. Returns whether there was one.
-fn complain(scheme: Scheme, seed: u64, result: &Result<Run, String>) -> bool {
-    let why = match result {
+fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult, String>) -> bool {
+    let failure = match result {
         Ok(run) => run.failure.as_ref(),
-        Err(why) => Some(why),
+        Err(failure) => Some(failure),
     };
-    if let Some(why) = why {
-        let worlds = match scheme {
-            Scheme::Plain => "",
-            Scheme::Sessions => " --sessions",
-            Scheme::Realms => " --realms",
-            Scheme::Etcd => " --etcd",
-            Scheme::Consul => " --consul",
-            Scheme::Cores => " --cores",
-            Scheme::Strangers => " --strangers",
-            Scheme::FirstSeconds => " --first-seconds",
+    if let Some(failure) = failure {
+        let flag = match scenario {
+            Scenario::Plain => "",
+            Scenario::Sessions => " --sessions",
+            Scenario::Realms => " --realms",
+            Scenario::Etcd => " --etcd",
+            Scenario::Consul => " --consul",
+            Scenario::Cores => " --cores",
+            Scenario::Outsiders => " --strangers",
+            Scenario::FirstSeconds => " --first-seconds",
         };
-        println!("seed {seed} failed: {why}\n  quorate-sim{worlds} --seed {seed} --trace");
+        println!("seed {seed} failed: {failure}\n  quorate-sim{flag} --seed {seed} --trace");
     }
-    why.is_some()
+    failure.is_some()
 }

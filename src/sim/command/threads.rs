@@ -5,30 +5,30 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
 use quorate_base::planted::{self, Bug};
-use quorate_sim::run::{self, Run, Scheme};
+use quorate_sim::run::{self, RunResult, Scenario};
 
 /// The planted bug, the kind of world, and the seed.
-pub type Job = (Option<Bug>, Scheme, u64);
+pub type Job = (Option<Bug>, Scenario, u64);
 
-type Outcome = (Job, Result<Run, String>);
+type JobResult = (Job, Result<RunResult, String>);
 
-/// Runs the jobs that `give` returns, until there are no more and all are done. `take` gets each result, or the message of a
-/// failed assertion. An assertion aborts the server; here it is a finding. Its thread stops for good, and a new one takes its
-/// place. Call this only once in a process: stopped threads never leave the panic hook.
-pub fn work(
+/// Runs the jobs from `next_job` until none are left and all have finished. `on_result` receives each result, or the message of a
+/// panic. A panic would abort the process, so the panic hook reports it and parks the thread forever. Call this only once per
+/// process, because parked threads never leave the hook.
+pub fn run_jobs(
     threads: usize,
-    give: impl FnMut() -> Option<Job> + Send + 'static,
-    mut take: impl FnMut(Option<Bug>, u64, Result<Run, String>),
+    next_job: impl FnMut() -> Option<Job> + Send + 'static,
+    mut on_result: impl FnMut(Option<Bug>, u64, Result<RunResult, String>),
 ) {
-    let give: Arc<Mutex<dyn FnMut() -> Option<Job> + Send>> = Arc::new(Mutex::new(give));
-    let (tx, rx) = mpsc::channel::<Outcome>();
-    let complaints = Mutex::new(tx.clone());
+    let next_job: Arc<Mutex<dyn FnMut() -> Option<Job> + Send>> = Arc::new(Mutex::new(next_job));
+    let (tx, rx) = mpsc::channel::<JobResult>();
+    let panic_sender = Mutex::new(tx.clone());
     panic::set_hook(Box::new(move |info| {
-        let place = info.location().map(|place| format!("{}:{}", place.file(), place.line()));
-        let what = info.payload_as_str().unwrap_or("a panic without words");
-        let why = format!("{what} ({})", place.unwrap_or_default());
-        if let Ok(tx) = complaints.lock() {
-            let _ = tx.send((JOB.get(), Err(why)));
+        let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
+        let message = info.payload_as_str().unwrap_or("a panic without words");
+        let error = format!("{message} ({})", location.unwrap_or_default());
+        if let Ok(tx) = panic_sender.lock() {
+            let _ = tx.send((JOB.get(), Err(error)));
         }
         loop {
             thread::park();
@@ -38,7 +38,7 @@ pub fn work(
     loop {
         // Each thread runs one job. When it is done or has failed, a new thread replaces it.
         while running < threads.max(1) {
-            let Some(job) = give.lock().expect("only this thread takes it")() else { break };
+            let Some(job) = next_job.lock().expect("only this thread takes it")() else { break };
             let tx = tx.clone();
             thread::spawn(move || {
                 JOB.set(job);
@@ -52,10 +52,10 @@ pub fn work(
         }
         let Ok(((bug, _, seed), result)) = rx.recv() else { break };
         running -= 1;
-        take(bug, seed, result);
+        on_result(bug, seed, result);
     }
 }
 
 thread_local! {
-    static JOB: std::cell::Cell<Job> = const { std::cell::Cell::new((None, Scheme::Plain, 0)) };
+    static JOB: std::cell::Cell<Job> = const { std::cell::Cell::new((None, Scenario::Plain, 0)) };
 }

@@ -3,86 +3,88 @@
 use quorate_base::ports::File;
 use quorate_base::{Block, Nanos, PAGE};
 
-use super::{SECTOR, VirtualDisk, Work};
+use super::{DiskOp, SECTOR, VirtualDisk};
 
 impl VirtualDisk {
-    /// Simulates a power loss or, without `power`, the death of the process alone, after which the kernel may still finish its
-    /// writes. No pending operation reports completion.
-    pub fn crash(&mut self, power: bool) {
+    /// Simulates a power loss or a process crash. After a process crash, the kernel may still finish the pending writes. In both
+    /// cases, no pending operation reports completion.
+    pub fn crash(&mut self, is_power_loss: bool) {
         self.outbox.clear();
         self.crashed = false;
-        self.crash_in = None;
-        self.land_late(self.now);
-        if power {
-            for (_, file, offset, block) in std::mem::take(&mut self.late) {
-                self.land_at_crash(file, offset, &block);
+        self.writes_until_crash = None;
+        self.persist_late_writes(self.now);
+        if is_power_loss {
+            for (_, file, offset, block) in std::mem::take(&mut self.late_writes) {
+                self.persist_at_crash(file, offset, &block);
             }
         }
         // Operations in flight take effect in any order.
-        let mut flying: Vec<_> =
-            std::mem::take(&mut self.flying).into_values().map(|(_, work)| work).collect();
-        while !flying.is_empty() {
-            let work = flying.swap_remove(self.rng.below(flying.len() as u64) as usize);
-            match work {
-                Work::Write { file, offset, block } => {
-                    if power {
-                        self.land_at_crash(file, offset, &block);
+        let mut pending_ops: Vec<_> =
+            std::mem::take(&mut self.pending_ops).into_values().map(|(_, op)| op).collect();
+        while !pending_ops.is_empty() {
+            let op = pending_ops.swap_remove(self.rng.below(pending_ops.len() as u64) as usize);
+            match op {
+                DiskOp::Write { file, offset, block } => {
+                    if is_power_loss {
+                        self.persist_at_crash(file, offset, &block);
                     } else if self.rng.chance(0.3) {
                         // The delay is up to about one election timeout, so half of these writes land after the restart.
-                        let due = self.now.plus(Nanos(self.rng.below(500_000_000)));
-                        self.misdeeds.late += 1;
-                        self.late.push((due, file, offset, block));
-                    } else if self.lands_all || self.rng.chance(0.6) {
-                        self.land(file, offset, block.padded(), |_| true);
+                        let persists_at = self.now.plus(Nanos(self.rng.below(500_000_000)));
+                        self.fault_stats.late += 1;
+                        self.late_writes.push((persists_at, file, offset, block));
+                    } else if self.persists_all_writes || self.rng.chance(0.6) {
+                        self.persist(file, offset, block.padded(), |_| true);
                     }
                 }
-                Work::Create { file, len } => {
-                    // The file appears complete or not at all, because the driver renames it into place.
+                DiskOp::Create { file, len } => {
+                    // The file appears complete or not at all, because the runtime renames it into place.
                     if self.rng.chance(0.5) {
-                        self.platter.entry(file).or_insert_with(|| vec![0; len as usize]);
+                        self.contents.entry(file).or_insert_with(|| vec![0; len as usize]);
                     }
                 }
-                Work::Remove { file } => {
+                DiskOp::Remove { file } => {
                     if self.rng.chance(0.5) {
-                        self.take_away(file);
+                        self.remove_file(file);
                     }
                 }
                 // The truncation may be complete, partial or not started.
-                Work::End { file, len } => {
-                    if let Some(image) = self.platter.get_mut(&file) {
-                        let surplus = (image.len() as u64).saturating_sub(len) / PAGE as u64;
-                        image.truncate(len as usize + self.rng.below(surplus + 1) as usize * PAGE);
+                DiskOp::Truncate { file, len } => {
+                    if let Some(image) = self.contents.get_mut(&file) {
+                        let excess_pages = (image.len() as u64).saturating_sub(len) / PAGE as u64;
+                        image.truncate(len as usize + self.rng.below(excess_pages + 1) as usize * PAGE);
                     }
                 }
-                Work::Release { file, mut ranges } => {
+                DiskOp::PunchHoles { file, mut ranges } => {
                     ranges.retain(|_| self.rng.chance(0.5));
-                    ranges.into_iter().for_each(|range| self.punch(file, range));
+                    ranges.into_iter().for_each(|range| self.punch_hole(file, range));
                 }
-                Work::Read { .. } => {}
+                DiskOp::Read { .. } => {}
             }
         }
     }
 
-    /// Lands the writes of dead processes that are due by `until`.
-    pub(super) fn land_late(&mut self, until: Nanos) {
-        for (_, file, offset, block) in self.late.extract_if(.., |late| late.0 <= until).collect::<Vec<_>>() {
-            self.land(file, offset, block.padded(), |_| true);
+    /// Persists the writes of dead processes that are due by `until`.
+    pub(super) fn persist_late_writes(&mut self, until: Nanos) {
+        for (_, file, offset, block) in
+            self.late_writes.extract_if(.., |write| write.0 <= until).collect::<Vec<_>>()
+        {
+            self.persist(file, offset, block.padded(), |_| true);
         }
     }
 
-    pub(super) fn land_at_crash(&mut self, file: File, offset: u64, block: &Block) {
-        if self.lands_all {
-            self.land(file, offset, block.padded(), |_| true);
-        } else if self.rng.chance(self.habits.tear) {
-            self.misdeeds.torn += 1;
-            let share = self.rng.unit();
+    pub(super) fn persist_at_crash(&mut self, file: File, offset: u64, block: &Block) {
+        if self.persists_all_writes {
+            self.persist(file, offset, block.padded(), |_| true);
+        } else if self.rng.chance(self.options.tear_chance) {
+            self.fault_stats.torn += 1;
+            let keep_chance = self.rng.next_f64();
             let sectors = block.padded().len() / SECTOR;
-            let chosen: Vec<bool> = (0..sectors).map(|_| self.rng.chance(share)).collect();
-            self.land(file, offset, block.padded(), |sector| chosen[sector]);
+            let kept_sectors: Vec<bool> = (0..sectors).map(|_| self.rng.chance(keep_chance)).collect();
+            self.persist(file, offset, block.padded(), |sector| kept_sectors[sector]);
         } else if self.rng.chance(0.5) {
-            self.land(file, offset, block.padded(), |_| true);
+            self.persist(file, offset, block.padded(), |_| true);
         } else {
-            self.misdeeds.vanished += 1;
+            self.fault_stats.vanished += 1;
         }
     }
 }

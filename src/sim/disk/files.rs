@@ -1,4 +1,4 @@
-//! Creates, shortens and removes the files of a virtual disk.
+//! Creates, truncates and removes the files of a virtual disk.
 
 use std::ops::Range;
 
@@ -10,47 +10,49 @@ use super::{VirtualDisk, fault};
 impl VirtualDisk {
     pub(super) fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
         // Reusing the spare needs no extra space.
-        let is_spare = self.spare.is_some() && file.snapshot().is_some();
-        if !is_spare && !self.has_room((len as usize).max(PAGE)) {
+        let reuses_spare = self.spare.is_some() && file.snapshot_index().is_some();
+        if !reuses_spare && !self.has_space((len as usize).max(PAGE)) {
             return Err(fault("create", file, 0, "no space left on device"));
         }
-        if self.habits.dead {
-            self.misdeeds.errors += 1;
+        if self.options.is_dead {
+            self.fault_stats.errors += 1;
             return Err(fault("create", file, 0, "input/output error"));
         }
-        let spare = self.spare.take_if(|_| file.snapshot().is_some());
-        self.platter.insert(file, spare.unwrap_or_else(|| vec![0; len as usize]));
+        let spare = self.spare.take_if(|_| file.snapshot_index().is_some());
+        self.contents.insert(file, spare.unwrap_or_else(|| vec![0; len as usize]));
         Ok(())
     }
 
-    pub(super) fn finish_end(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        if self.habits.dead {
-            self.misdeeds.errors += 1;
+    pub(super) fn finish_truncate(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
+        if self.options.is_dead {
+            self.fault_stats.errors += 1;
             return Err(fault("end", file, len, "input/output error"));
         }
-        let image = self.platter.get_mut(&file).ok_or_else(|| fault("end", file, len, "no such file"))?;
+        let image = self.contents.get_mut(&file).ok_or_else(|| fault("end", file, len, "no such file"))?;
         image.truncate(len as usize);
         Ok(())
     }
 
-    /// Removes a file. Like the real driver, keeps a snapshot as the spare and cuts off its last page to invalidate it.
-    pub(super) fn take_away(&mut self, file: File) {
-        let Some(mut image) = self.platter.remove(&file) else { return };
-        if file.snapshot().is_some() && self.spare.is_none() {
+    /// Removes a file. Like the real runtime, keeps a snapshot file as the spare and truncates its last page to invalidate it.
+    pub(super) fn remove_file(&mut self, file: File) {
+        let Some(mut image) = self.contents.remove(&file) else { return };
+        if file.snapshot_index().is_some() && self.spare.is_none() {
             image.truncate(image.len().saturating_sub(PAGE));
             self.spare = Some(image);
         }
     }
 
-    /// Replaces a range of a page file by a hole. The oracles lose its strips, too.
-    pub(super) fn punch(&mut self, file: File, range: Range<u64>) {
-        let Some(image) = self.platter.get_mut(&file) else { return };
+    /// Punches a hole in a page file, and removes the extents in that range from the oracles' `ExtentStore`.
+    pub(super) fn punch_hole(&mut self, file: File, range: Range<u64>) {
+        let Some(image) = self.contents.get_mut(&file) else { return };
         for (page, bytes) in image.chunks_exact_mut(PAGE).enumerate() {
             if range.contains(&((page * PAGE) as u64)) {
                 bytes.fill(0);
                 self.holes.insert((file, page));
             }
         }
-        self.written.strips().retain(|(of, offset), _| *of != file || !range.contains(offset));
+        self.extent_store
+            .extents()
+            .retain(|(extent_file, offset), _| *extent_file != file || !range.contains(offset));
     }
 }

@@ -1,52 +1,52 @@
-//! The machine ids and network addresses of nodes, clients and strangers.
+//! The machine ids and network addresses of nodes, clients and outsiders (unauthenticated peers).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use quorate_base::NodeId;
 
-/// The machine of guest number `at`.
-pub fn guest(at: usize) -> NodeId {
-    NodeId(GUESTS + at as u8)
+/// The machine id of session client `index`.
+pub fn session_client_id(index: usize) -> NodeId {
+    NodeId(SESSION_CLIENT_BASE + index as u8)
 }
 
-/// The inverse of `guest`.
-pub fn as_guest(node: NodeId) -> Option<usize> {
-    node.0.checked_sub(GUESTS).map(usize::from)
+/// The inverse of `session_client_id`.
+pub fn as_session_client(node: NodeId) -> Option<usize> {
+    node.0.checked_sub(SESSION_CLIENT_BASE).map(usize::from)
 }
 
-const GUESTS: u8 = 200;
+const SESSION_CLIENT_BASE: u8 = 200;
 
-/// The machine of caller number `at`. Native clients come first. ZooKeeper clients start at `KEEPERS`, etcd clients at `ETCDS`,
-/// and Consul clients at `CONSULS`.
-pub fn caller(at: usize) -> NodeId {
-    NodeId(CALLERS + at as u8)
+/// The machine id of caller `index`. Native clients come first. ZooKeeper clients start at `FIRST_ZK_CLIENT`, etcd clients at
+/// `FIRST_ETCD_CLIENT`, and Consul clients at `FIRST_CONSUL_CLIENT`.
+pub fn caller_id(index: usize) -> NodeId {
+    NodeId(CALLER_BASE + index as u8)
 }
 
-/// The inverse of `caller`.
+/// The inverse of `caller_id`.
 pub fn as_caller(node: NodeId) -> Option<usize> {
-    node.0.checked_sub(CALLERS).filter(|_| node.0 < GUESTS).map(usize::from)
+    node.0.checked_sub(CALLER_BASE).filter(|_| node.0 < SESSION_CLIENT_BASE).map(usize::from)
 }
 
-const CALLERS: u8 = 150;
-pub const KEEPERS: usize = 8;
-pub const ETCDS: usize = 16;
-pub const CONSULS: usize = 24;
-/// The one client of Consul's DNS door.
-pub const RESOLVER: usize = 48;
+const CALLER_BASE: u8 = 150;
+pub const FIRST_ZK_CLIENT: usize = 8;
+pub const FIRST_ETCD_CLIENT: usize = 16;
+pub const FIRST_CONSUL_CLIENT: usize = 24;
+/// The caller index of the only DNS client.
+pub const DNS_CLIENT: usize = 48;
 
-/// The machine of stranger number `at`.
-pub fn stranger(at: usize) -> NodeId {
-    NodeId(STRANGERS + at as u8)
+/// The machine id of outsider `index`.
+pub fn outsider_id(index: usize) -> NodeId {
+    NodeId(OUTSIDER_BASE + index as u8)
 }
 
-/// The inverse of `stranger`.
-pub fn as_stranger(node: NodeId) -> Option<usize> {
-    node.0.checked_sub(STRANGERS).filter(|_| node.0 < CALLERS).map(usize::from)
+/// The inverse of `outsider_id`.
+pub fn as_outsider(node: NodeId) -> Option<usize> {
+    node.0.checked_sub(OUTSIDER_BASE).filter(|_| node.0 < CALLER_BASE).map(usize::from)
 }
 
-const STRANGERS: u8 = 140;
+const OUTSIDER_BASE: u8 = 140;
 
-/// Where a node listens.
+/// The node's listen address.
 pub fn address(node: NodeId) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, node.0)), 7400)
 }

@@ -5,41 +5,42 @@ use std::collections::BTreeMap;
 use quorate_base::NodeId;
 use quorate_base::ports::{Datagrams, Listener};
 
-use crate::net::{NetNews, NetWork, VirtualNet, address, node_at};
+use crate::net::{NetTask, OwnedNetEvent, VirtualNet, address, node_at};
 
-/// The datagrams in flight, by number.
+/// The datagrams in flight, by id.
 #[derive(Default)]
-pub struct Flying(BTreeMap<u64, Datagram>);
+pub struct InFlightDatagrams(BTreeMap<u64, Datagram>);
 
 struct Datagram {
     from: NodeId,
     to: NodeId,
-    at: Listener,
+    listener: Listener,
     bytes: Vec<u8>,
 }
 
 impl VirtualNet {
-    /// Sends each datagram to listener `at` on its destination machine.
-    pub(super) fn scatter(&mut self, from: NodeId, at: Listener, all: &Datagrams) {
-        for (to, bytes) in all.iter() {
+    /// Sends each datagram to `listener` on its destination machine.
+    pub(super) fn send_datagrams(&mut self, from: NodeId, listener: Listener, datagrams: &Datagrams) {
+        for (to, bytes) in datagrams.iter() {
             let Some(to) = node_at(to.remote) else { continue };
-            let (lost, repeated) = (self.rng.chance(self.weather.loss), self.rng.chance(self.weather.loss));
-            for _ in usize::from(lost)..1 + usize::from(repeated) {
-                self.next += 1;
-                let due = self.now.plus(self.delay());
-                self.flying.0.insert(self.next, Datagram { from, to, at, bytes: bytes.to_vec() });
-                self.outbox.push((due, NetWork::Datagram(self.next)));
+            let (is_lost, is_duplicated) =
+                (self.rng.chance(self.options.loss_rate), self.rng.chance(self.options.loss_rate));
+            for _ in usize::from(is_lost)..1 + usize::from(is_duplicated) {
+                self.last_id += 1;
+                let due_at = self.now.plus(self.random_delay());
+                self.datagrams.0.insert(self.last_id, Datagram { from, to, listener, bytes: bytes.to_vec() });
+                self.outbox.push((due_at, NetTask::Datagram(self.last_id)));
             }
         }
     }
 
-    pub(super) fn land(&mut self, number: u64) -> Option<(NodeId, NetNews)> {
-        let Datagram { from, to, at, bytes } = self.flying.0.remove(&number)?;
-        if self.is_cut(from, to) || !self.ports.get(&to).is_some_and(|port| port.up) {
+    pub(super) fn deliver_datagram(&mut self, id: u64) -> Option<(NodeId, OwnedNetEvent)> {
+        let Datagram { from, to, listener, bytes } = self.datagrams.0.remove(&id)?;
+        if self.is_cut(from, to) || !self.hosts.get(&to).is_some_and(|host| host.up) {
             return None;
         }
-        let mut all = Datagrams::default();
-        all.push(address(from), |out| out.extend_from_slice(&bytes));
-        Some((to, NetNews::Datagrams { at, all }))
+        let mut datagrams = Datagrams::default();
+        datagrams.push(address(from), |out| out.extend_from_slice(&bytes));
+        Some((to, OwnedNetEvent::Datagrams { listener, datagrams }))
     }
 }

@@ -3,38 +3,41 @@
 use super::*;
 
 /// Handles all network events that are due by `until`.
-fn run(net: &mut VirtualNet, until: Nanos) -> Vec<(NodeId, NetNews)> {
-    let mut news = Vec::new();
+fn run(net: &mut VirtualNet, until: Nanos) -> Vec<(NodeId, OwnedNetEvent)> {
+    let mut events = Vec::new();
     loop {
-        let Some(next) = (0..net.outbox.len()).min_by_key(|&n| net.outbox[n].0) else { return news };
+        let Some(next) = (0..net.outbox.len()).min_by_key(|&n| net.outbox[n].0) else { return events };
         if net.outbox[next].0 > until {
-            return news;
+            return events;
         }
-        let (due, work) = net.outbox.remove(next);
-        net.now = net.now.max(due);
-        news.extend(net.fire(work));
+        let (due_at, task) = net.outbox.remove(next);
+        net.now = net.now.max(due_at);
+        events.extend(net.run_task(task));
     }
 }
 
-fn two(seed: u64) -> (VirtualNet, ConnId, ConnId) {
+fn connected_pair(seed: u64) -> (VirtualNet, ConnId, ConnId) {
     let mut net = VirtualNet::new(Rng::new(seed));
     net.start(NodeId(1));
     net.start(NodeId(2));
-    net.of(NodeId(1)).dial(5, address(NodeId(2)));
-    let news = run(&mut net, Nanos::MAX);
-    let [(NodeId(2), NetNews::Accepted { conn: b, .. }), (NodeId(1), NetNews::Dialled { token: 5, conn: a })] =
-        &news[..]
+    net.for_node(NodeId(1)).dial(5, address(NodeId(2)));
+    let events = run(&mut net, Nanos::MAX);
+    let [
+        (NodeId(2), OwnedNetEvent::Accepted { conn: b, .. }),
+        (NodeId(1), OwnedNetEvent::Dialled { token: 5, conn: a }),
+    ] = &events[..]
     else {
-        panic!("{news:?}")
+        panic!("{events:?}")
     };
     let (a, b) = (*a, *b);
     (net, a, b)
 }
 
-fn bytes_of(news: &[(NodeId, NetNews)]) -> Vec<u8> {
-    news.iter()
-        .filter_map(|(_, news)| match news {
-            NetNews::Bytes { bytes, .. } => Some(bytes.as_slice()),
+fn received_bytes(events: &[(NodeId, OwnedNetEvent)]) -> Vec<u8> {
+    events
+        .iter()
+        .filter_map(|(_, events)| match events {
+            OwnedNetEvent::Bytes { bytes, .. } => Some(bytes.as_slice()),
             _ => None,
         })
         .flatten()
@@ -45,123 +48,135 @@ fn bytes_of(news: &[(NodeId, NetNews)]) -> Vec<u8> {
 #[test]
 fn bytes_arrive_in_order_despite_delays() {
     for seed in 0..50 {
-        let (mut net, a, _) = two(seed);
-        net.weather.loss = 0.3;
-        let mut got = Vec::new();
+        let (mut net, a, _) = connected_pair(seed);
+        net.options.loss_rate = 0.3;
+        let mut received = Vec::new();
         for n in 0..20u8 {
-            net.of(NodeId(1)).send(a, vec![n; 3]);
-            let soon = net.now.plus(Nanos(3_000));
-            got.extend(bytes_of(&run(&mut net, soon)));
+            net.for_node(NodeId(1)).send(a, vec![n; 3]);
+            let deadline = net.now.plus(Nanos(3_000));
+            received.extend(received_bytes(&run(&mut net, deadline)));
         }
-        got.extend(bytes_of(&run(&mut net, Nanos::MAX)));
-        let want: Vec<u8> = (0..20).flat_map(|n| [n; 3]).collect();
-        assert_eq!(got, want, "seed {seed}");
+        received.extend(received_bytes(&run(&mut net, Nanos::MAX)));
+        let expected: Vec<u8> = (0..20).flat_map(|n| [n; 3]).collect();
+        assert_eq!(received, expected, "seed {seed}");
     }
 }
 
 #[test]
-fn a_short_cut_stalls_and_a_long_one_ends_both_sides() {
-    let (mut net, a, _) = two(1);
+fn short_partition_stalls_and_long_partition_disconnects() {
+    let (mut net, a, _) = connected_pair(1);
     net.set_cut(NodeId(1), NodeId(2), true);
-    net.of(NodeId(1)).send(a, vec![1]);
-    let soon = net.now.plus(Nanos::from_millis(500));
-    assert!(bytes_of(&run(&mut net, soon)).is_empty());
-    net.now = soon;
+    net.for_node(NodeId(1)).send(a, vec![1]);
+    let deadline = net.now.plus(Nanos::from_millis(500));
+    assert!(received_bytes(&run(&mut net, deadline)).is_empty());
+    net.now = deadline;
     net.set_cut(NodeId(1), NodeId(2), false);
-    assert_eq!(bytes_of(&run(&mut net, Nanos::MAX)), [1]);
+    assert_eq!(received_bytes(&run(&mut net, Nanos::MAX)), [1]);
     net.set_cut(NodeId(1), NodeId(2), true);
-    net.of(NodeId(1)).send(a, vec![2]);
-    let news = run(&mut net, Nanos::MAX);
-    assert!(bytes_of(&news).is_empty(), "lost with the connection");
-    let over = |news: &&(NodeId, NetNews)| matches!(news.1, NetNews::Ended { why: Ended::Broken, .. });
-    assert_eq!(news.iter().filter(over).count(), 2);
+    net.for_node(NodeId(1)).send(a, vec![2]);
+    let events = run(&mut net, Nanos::MAX);
+    assert!(received_bytes(&events).is_empty(), "lost with the connection");
+    let is_broken = |events: &&(NodeId, OwnedNetEvent)| {
+        matches!(events.1, OwnedNetEvent::Closed { reason: CloseReason::Broken, .. })
+    };
+    assert_eq!(events.iter().filter(is_broken).count(), 2);
 }
 
 #[test]
 fn a_dead_process_refuses_and_a_dead_machine_is_silent() {
-    let (mut net, _, _) = two(2);
+    let (mut net, _, _) = connected_pair(2);
     net.stop(NodeId(2), false);
-    net.of(NodeId(1)).dial(6, address(NodeId(2)));
-    let news = run(&mut net, Nanos::MAX);
-    assert!(news.iter().any(|(_, n)| matches!(n, NetNews::Ended { why: Ended::Closed, .. })), "{news:?}");
+    net.for_node(NodeId(1)).dial(6, address(NodeId(2)));
+    let events = run(&mut net, Nanos::MAX);
     assert!(
-        news.iter().any(|(_, n)| matches!(n, NetNews::DialFailed { token: 6, why: Ended::Refused })),
-        "{news:?}"
+        events.iter().any(|(_, n)| matches!(n, OwnedNetEvent::Closed { reason: CloseReason::Closed, .. })),
+        "{events:?}"
+    );
+    assert!(
+        events
+            .iter()
+            .any(|(_, n)| matches!(n, OwnedNetEvent::DialFailed { token: 6, reason: CloseReason::Refused })),
+        "{events:?}"
     );
     net.stop(NodeId(2), true);
-    net.of(NodeId(1)).dial(7, address(NodeId(2)));
-    let before = net.now;
-    let news = run(&mut net, Nanos::MAX);
-    assert!(matches!(news[..], [(_, NetNews::DialFailed { token: 7, why: Ended::Broken })]), "{news:?}");
-    assert!(net.now.since(before) >= Nanos::from_millis(500));
+    net.for_node(NodeId(1)).dial(7, address(NodeId(2)));
+    let start = net.now;
+    let events = run(&mut net, Nanos::MAX);
+    assert!(
+        matches!(events[..], [(_, OwnedNetEvent::DialFailed { token: 7, reason: CloseReason::Broken })]),
+        "{events:?}"
+    );
+    assert!(net.now.since(start) >= Nanos::from_millis(500));
 }
 
 #[test]
 fn close_follows_the_last_byte() {
-    let (mut net, a, b) = two(3);
-    net.of(NodeId(1)).send(a, vec![1, 2, 3]);
-    net.of(NodeId(1)).close(a);
-    let news = run(&mut net, Nanos::MAX);
-    assert_eq!(bytes_of(&news), [1, 2, 3]);
+    let (mut net, a, b) = connected_pair(3);
+    net.for_node(NodeId(1)).send(a, vec![1, 2, 3]);
+    net.for_node(NodeId(1)).close(a);
+    let events = run(&mut net, Nanos::MAX);
+    assert_eq!(received_bytes(&events), [1, 2, 3]);
     assert!(
-        matches!(news.last(), Some((NodeId(2), NetNews::Ended { conn, why: Ended::Closed })) if *conn == b)
+        matches!(events.last(), Some((NodeId(2), OwnedNetEvent::Closed { conn, reason: CloseReason::Closed })) if *conn == b)
     );
 }
 
 #[test]
 fn a_paused_end_gets_nothing_until_it_resumes() {
-    let (mut net, a, b) = two(4);
-    net.of(NodeId(2)).pause(b, true);
-    net.of(NodeId(1)).send(a, vec![7]);
-    assert!(bytes_of(&run(&mut net, Nanos::MAX)).is_empty());
-    net.of(NodeId(2)).pause(b, false);
-    assert_eq!(bytes_of(&run(&mut net, Nanos::MAX)), [7]);
+    let (mut net, a, b) = connected_pair(4);
+    net.for_node(NodeId(2)).pause(b, true);
+    net.for_node(NodeId(1)).send(a, vec![7]);
+    assert!(received_bytes(&run(&mut net, Nanos::MAX)).is_empty());
+    net.for_node(NodeId(2)).pause(b, false);
+    assert_eq!(received_bytes(&run(&mut net, Nanos::MAX)), [7]);
 }
 
 /// Regression: bytes sent after a reset were still delivered, so a client mistook the second response for the first.
 #[test]
 fn no_bytes_are_delivered_after_a_loss() {
     for seed in 0..50 {
-        let (mut net, a, _) = two(seed);
-        net.of(NodeId(1)).send(a, vec![1]);
-        let soon = net.now.plus(Nanos(2_001));
-        let mut news = run(&mut net, soon); // The first send has completed.
+        let (mut net, a, _) = connected_pair(seed);
+        net.for_node(NodeId(1)).send(a, vec![1]);
+        let deadline = net.now.plus(Nanos(2_001));
+        let mut events = run(&mut net, deadline); // The first send has completed.
         net.reset(NodeId(1), NodeId(2));
-        net.of(NodeId(1)).send(a, vec![2]);
-        news.extend(run(&mut net, Nanos::MAX));
-        assert!(!bytes_of(&news).contains(&2), "seed {seed}");
+        net.for_node(NodeId(1)).send(a, vec![2]);
+        events.extend(run(&mut net, Nanos::MAX));
+        assert!(!received_bytes(&events).contains(&2), "seed {seed}");
     }
 }
 
 #[test]
-fn datagrams_come_one_by_one_or_not_at_all() {
-    let (mut net, ..) = two(7);
-    let at = Listener { door: 9, nth: 1 };
-    let mut all = Datagrams::default();
-    (0..100).for_each(|n| all.push(address(NodeId(2)), |out| out.push(n)));
+fn datagrams_can_be_reordered_duplicated_or_lost() {
+    let (mut net, ..) = connected_pair(7);
+    let listener = Listener { door: 9, index: 1 };
+    let mut datagrams = Datagrams::default();
+    (0..100).for_each(|n| datagrams.push(address(NodeId(2)), |out| out.push(n)));
     let send = |net: &mut VirtualNet| {
-        net.of(NodeId(1)).send_datagrams(at, &all);
-        let news = run(net, Nanos::MAX);
-        let got = news.iter().filter_map(|(to, news)| match news {
-            NetNews::Datagrams { at: by, all } if *by == at && *to == NodeId(2) => {
-                let (from, bytes) = all.iter().next().unwrap();
+        net.for_node(NodeId(1)).send_datagrams(listener, &datagrams);
+        let events = run(net, Nanos::MAX);
+        let received = events.iter().filter_map(|(to, events)| match events {
+            OwnedNetEvent::Datagrams { listener: target_listener, datagrams }
+                if *target_listener == listener && *to == NodeId(2) =>
+            {
+                let (from, bytes) = datagrams.iter().next().unwrap();
                 assert_eq!((from.remote, bytes.len()), (address(NodeId(1)), 1));
                 Some(bytes[0])
             }
             _ => None,
         });
-        got.collect::<Vec<u8>>()
+        received.collect::<Vec<u8>>()
     };
-    let mut got = send(&mut net);
-    assert!(!got.is_sorted(), "none overtakes another: {got:?}");
-    got.sort_unstable();
-    assert!(got.iter().copied().eq(0..100), "{got:?}");
-    net.weather.loss = 0.2;
-    let mut got = send(&mut net);
-    got.sort_unstable();
-    let repeated = got.windows(2).filter(|pair| pair[0] == pair[1]).count();
-    got.dedup();
-    assert!(repeated > 0 && got.len() < 100, "{repeated} came twice, {} at all", got.len());
+    let mut received = send(&mut net);
+    assert!(!received.is_sorted(), "none overtakes another: {received:?}");
+    received.sort_unstable();
+    assert!(received.iter().copied().eq(0..100), "{received:?}");
+    net.options.loss_rate = 0.2;
+    let mut received = send(&mut net);
+    received.sort_unstable();
+    let duplicates = received.windows(2).filter(|pair| pair[0] == pair[1]).count();
+    received.dedup();
+    assert!(duplicates > 0 && received.len() < 100, "{duplicates} came twice, {} at all", received.len());
     net.set_cut(NodeId(1), NodeId(2), true);
     assert!(send(&mut net).is_empty());
 }

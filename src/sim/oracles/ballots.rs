@@ -6,7 +6,7 @@ use quorate_base::{Epoch, Incarnation, Index, Member, MemberId, NodeId, Role};
 use quorate_replica::{LastEntry, Replica};
 
 use crate::disk::VirtualDisk;
-use crate::notes::Notes;
+use crate::durability::DurabilityRecord;
 use crate::oracles::Oracles;
 
 /// The record of all elections so far.
@@ -14,131 +14,143 @@ use crate::oracles::Oracles;
 pub struct Ballots {
     pub leaders: BTreeMap<Epoch, NodeId>,
     /// Each candidate's last log entry when it began to campaign. The entry does not change during the election.
-    stood: BTreeMap<(Epoch, NodeId), LastEntry>,
-    /// The incarnations that some configuration has named. `open` has the members whose incarnation is not named yet.
-    named: BTreeSet<MemberId>,
-    open: BTreeSet<NodeId>,
+    candidacies: BTreeMap<(Epoch, NodeId), LastEntry>,
+    /// The member ids that have appeared in any configuration. `unbound_nodes` holds the nodes whose incarnation is still
+    /// unknown.
+    known_members: BTreeSet<MemberId>,
+    unbound_nodes: BTreeSet<NodeId>,
 }
 
 impl Oracles {
     /// Invariant 6: a node's promised epoch and boot count never decrease.
-    pub(super) fn look_at_promise(&mut self, replica: &Replica, own: &VirtualDisk) -> Result<(), String> {
-        let me = replica.me();
-        let view = self.views.entry(me).or_default();
-        if replica.promised() < own.notes.promised {
-            let (now, was) = (replica.promised(), own.notes.promised);
-            return Err(format!("6: node {me} has promised {now}, its disk has said {was}"));
+    pub(super) fn check_promise(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<(), String> {
+        let node_id = replica.node_id();
+        let view = self.views.entry(node_id).or_default();
+        if replica.promised() < own_disk.durability.promised {
+            let (promised, durable_promise) = (replica.promised(), own_disk.durability.promised);
+            return Err(format!(
+                "6: node {node_id} has promised {promised}, its disk has said {durable_promise}"
+            ));
         }
-        let life = replica.boot().0;
-        if view.fresh && life <= view.life {
-            return Err(format!("6: node {me} opened life {life} after life {}", view.life));
+        let boot = replica.boot().0;
+        if view.just_started && boot <= view.boot {
+            return Err(format!("6: node {node_id} opened life {boot} after life {}", view.boot));
         }
-        view.life = life;
+        view.boot = boot;
         view.promised = replica.promised();
         Ok(())
     }
 
-    /// Records the members that this log's configurations name.
-    pub(super) fn look_at_names(&mut self, replica: &Replica) {
-        let view = self.views.entry(replica.me()).or_default();
-        let newest = Some((replica.log().config_at(), replica.log().configs().len()));
+    /// Records the members of all configurations in the replica's log.
+    pub(super) fn record_members(&mut self, replica: &Replica) {
+        let view = self.views.entry(replica.node_id()).or_default();
+        let newest = Some((replica.log().config_index(), replica.log().configs().len()));
         if view.configs == newest {
             return;
         }
         view.configs = newest;
         for member in replica.log().configs().iter().flat_map(|(_, config)| config.members()) {
-            let voice = MemberId { id: member.id, incarnation: member.incarnation };
-            if member.incarnation != Incarnation::OPEN {
-                self.ballots.named.insert(voice);
-            } else if !self.ballots.named.iter().any(|voice| voice.id == member.id) {
-                self.ballots.open.insert(member.id);
+            let member_id = MemberId { id: member.id, incarnation: member.incarnation };
+            if member.incarnation != Incarnation::UNKNOWN {
+                self.ballots.known_members.insert(member_id);
+            } else if !self.ballots.known_members.iter().any(|member_id| member_id.id == member.id) {
+                self.ballots.unbound_nodes.insert(member.id);
             }
         }
-        let named = &self.ballots.named;
-        self.ballots.open.retain(|id| !named.iter().any(|voice| voice.id == *id));
+        let known_members = &self.ballots.known_members;
+        self.ballots.unbound_nodes.retain(|id| !known_members.iter().any(|member_id| member_id.id == *id));
     }
 
-    /// Invariant 5: a candidate reports its log truthfully. Invariant 6: a node votes once per epoch, and only if a configuration
-    /// names its disk. Invariant 4: a node never votes for a candidate whose log is behind its own durable log. A leader
-    /// therefore holds every batch that a majority holds.
-    pub(super) fn look_at_votes(&mut self, replica: &Replica, own: &VirtualDisk) -> Result<(), String> {
-        let (me, log, promised) = (replica.me(), replica.log(), replica.promised());
-        if let Some((epoch, first, second)) = own.notes.voted_twice {
-            return Err(format!("6: node {me} voted for {first} and for {second} in epoch {epoch}"));
+    /// Invariant 5: a candidate reports its last entry correctly. Invariant 6: a node votes once per epoch, and only if a
+    /// configuration lists its incarnation. Invariant 4: a node never votes for a candidate whose log is behind its own durable
+    /// log. A leader therefore holds every batch that a majority holds.
+    pub(super) fn check_votes(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<(), String> {
+        let (node_id, log, promised) = (replica.node_id(), replica.log(), replica.promised());
+        if let Some((epoch, first, second)) = own_disk.durability.double_vote {
+            return Err(format!("6: node {node_id} voted for {first} and for {second} in epoch {epoch}"));
         }
-        let last = log.last();
-        let true_claim = LastEntry { history: log.epoch(last).unwrap_or_default(), last };
-        if replica.is_campaigning() && log.first_unknown().is_none() && replica.last_entry() != true_claim {
-            let said = replica.last_entry();
-            return Err(format!("5: node {me} asks for votes with {said:?}, its log says {true_claim:?}"));
+        let last = log.last_index();
+        let actual_last_entry = LastEntry { epoch: log.epoch(last).unwrap_or_default(), index: last };
+        if replica.is_campaigning()
+            && log.first_unknown().is_none()
+            && replica.last_entry() != actual_last_entry
+        {
+            let claimed = replica.last_entry();
+            return Err(format!(
+                "5: node {node_id} asks for votes with {claimed:?}, its log says {actual_last_entry:?}"
+            ));
         }
-        if self.views[&me].fresh {
+        if self.views[&node_id].just_started {
             // Forget candidacies that were not durable before the restart. No other node has seen them.
-            self.ballots.stood.retain(|(epoch, id), _| *id != me || *epoch <= own.notes.promised);
+            self.ballots
+                .candidacies
+                .retain(|(epoch, id), _| *id != node_id || *epoch <= own_disk.durability.promised);
         }
-        if let Some(epoch) = replica.stands() {
-            self.ballots.stood.entry((epoch, me)).or_insert(true_claim);
+        if let Some(epoch) = replica.candidate_epoch() {
+            self.ballots.candidacies.entry((epoch, node_id)).or_insert(actual_last_entry);
         }
-        let view = self.views.get_mut(&me).expect("checked before");
-        let vote = replica.vote().map(|voice| (promised, voice));
-        if std::mem::replace(&mut view.vote, vote) == vote || view.fresh {
+        let view = self.views.get_mut(&node_id).expect("checked before");
+        let vote = replica.vote().map(|member_id| (promised, member_id));
+        if std::mem::replace(&mut view.vote, vote) == vote || view.just_started {
             return Ok(());
         }
-        let Some((epoch, to)) = vote else { return Ok(()) };
-        let (named, open) = (&self.ballots.named, &self.ballots.open);
-        // A learner whose incarnation is not named yet may vote. Its vote does not count until the log names its disk as a voter
-        // (seed 2352).
-        let learns = |member: &Member| {
-            member.id == me && member.role == Role::Learner && member.incarnation == Incarnation::OPEN
+        let Some((epoch, candidate)) = vote else { return Ok(()) };
+        let (known_members, unbound_nodes) = (&self.ballots.known_members, &self.ballots.unbound_nodes);
+        // A learner whose incarnation is not recorded yet may vote. Its vote does not count until the log lists that incarnation
+        // as a voter (seed 2352).
+        let is_unbound_learner = |member: &Member| {
+            member.id == node_id && member.role == Role::Learner && member.incarnation == Incarnation::UNKNOWN
         };
-        let learns = replica.config().members().iter().any(learns);
-        if !named.contains(&replica.member_id()) && !open.contains(&me) && !learns {
+        let is_unbound_learner = replica.config().members().iter().any(is_unbound_learner);
+        if !known_members.contains(&replica.member_id())
+            && !unbound_nodes.contains(&node_id)
+            && !is_unbound_learner
+        {
             return Err(format!(
                 "6: node {} votes in epoch {epoch}, and no configuration names it: an earlier disk with its id may \
                  have voted, too",
                 replica.member_id()
             ));
         }
-        let stood = self.ballots.stood.get(&(epoch, to.id));
-        if let Some(&last_entry) = stood.filter(|last_entry| **last_entry < view.head) {
-            let head = view.head;
+        let candidacy = self.ballots.candidacies.get(&(epoch, candidate.id));
+        if let Some(&last_entry) = candidacy.filter(|last_entry| **last_entry < view.highest_durable) {
+            let highest_durable = view.highest_durable;
             return Err(format!(
-                "4: node {me} votes for {} in epoch {epoch}: {last_entry:?} against {head:?}",
-                to.id
+                "4: node {node_id} votes for {} in epoch {epoch}: {last_entry:?} against {highest_durable:?}",
+                candidate.id
             ));
         }
         Ok(())
     }
 
-    /// Invariant 1: each epoch has at most one leader, and a majority of the disks that the configuration names have durably
-    /// promised that epoch.
-    pub(super) fn look_at_reign<'a>(
+    /// Invariant 1: each epoch has at most one leader, and a majority of the voters have durably promised that epoch.
+    pub(super) fn check_leadership<'a>(
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
     ) -> Result<(), String> {
         // Include a leader that was elected and deposed in one turn, because its first batch may be committed later.
-        let (me, epoch) = (replica.me(), replica.counts.led);
+        let (node_id, epoch) = (replica.node_id(), replica.stats.last_led_epoch);
         if epoch == Epoch(0) {
             return Ok(());
         }
         match self.ballots.leaders.get(&epoch) {
-            Some(&other) if other != me => {
-                return Err(format!("1: nodes {other} and {me} both lead epoch {epoch}"));
+            Some(&other) if other != node_id => {
+                return Err(format!("1: nodes {other} and {node_id} both lead epoch {epoch}"));
             }
             Some(_) => {}
             None => {
                 // This is still the configuration of the election. The leader's first batch does not change it.
                 let config = replica.config();
-                let promised = |m: &&Member| {
-                    let notes = disk(m.id).and_then(|disk| disk.notes.of_member(m));
-                    notes.is_some_and(|notes| notes.promised >= epoch)
+                let has_promised = |m: &&Member| {
+                    let record = disk(m.id).and_then(|disk| disk.durability.for_member(m));
+                    record.is_some_and(|record| record.promised >= epoch)
                 };
-                let count = config.voters().filter(promised).count();
+                let count = config.voters().filter(has_promised).count();
                 if count < config.majority() {
-                    return Err(format!("1: node {me} leads epoch {epoch} by {count} durable promises"));
+                    return Err(format!("1: node {node_id} leads epoch {epoch} by {count} durable promises"));
                 }
-                self.ballots.leaders.insert(epoch, me);
+                self.ballots.leaders.insert(epoch, node_id);
             }
         }
         Ok(())
@@ -146,56 +158,63 @@ impl Oracles {
 
     /// Invariants 4 and 7: a leader counts a follower only for batches of its own log that are on the follower's disk, and only
     /// after the follower has promised its epoch. Acknowledgements from earlier epochs do not count.
-    pub(super) fn look_at_words<'a>(
+    pub(super) fn check_match_indexes<'a>(
         &mut self,
         replica: &Replica,
         disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>,
     ) -> Result<(), String> {
-        let (me, epoch, log) = (replica.me(), replica.promised(), replica.log());
-        for (voice, upto) in replica.counted() {
-            let view = self.views.get_mut(&me).expect("checked before");
-            let known = view.counted.entry(voice).or_default();
-            if upto == Index(0) || std::mem::replace(known, (epoch, upto)) == (epoch, upto) {
+        let (node_id, epoch, log) = (replica.node_id(), replica.promised(), replica.log());
+        for (member_id, match_index) in replica.match_indexes() {
+            let view = self.views.get_mut(&node_id).expect("checked before");
+            let recorded = view.match_indexes.entry(member_id).or_default();
+            if match_index == Index(0)
+                || std::mem::replace(recorded, (epoch, match_index)) == (epoch, match_index)
+            {
                 continue;
             }
-            let notes = &disk(voice.id).expect("a node has a disk").notes;
-            let any = |test: &dyn Fn(&Notes) -> bool| notes.any_of(voice.incarnation, &test);
-            if !any(&|notes| notes.promised >= epoch) {
+            let record = &disk(member_id.id).expect("a node has a disk").durability;
+            let any_record = |predicate: &dyn Fn(&DurabilityRecord) -> bool| {
+                record.any_for_incarnation(member_id.incarnation, &predicate)
+            };
+            if !any_record(&|record| record.promised >= epoch) {
                 return Err(format!(
-                    "4: node {me} leads epoch {epoch} and counts batch {upto} of node {}, whose disk has not promised \
+                    "4: node {node_id} leads epoch {epoch} and counts batch {match_index} of node {}, whose disk has not promised \
                      that epoch",
-                    voice.id
+                    member_id.id
                 ));
             }
-            let base = self.views.get(&voice.id).map_or(Index(0), |view| view.base);
-            let base = base.max(self.bases.get(&voice.id).copied().unwrap_or_default());
-            let Some(chain) = log.chain(upto).filter(|_| upto > base) else { continue };
-            if !any(&|notes| notes.holds(upto, chain)) {
+            let base = self.views.get(&member_id.id).map_or(Index(0), |view| view.base);
+            let base = base.max(self.bases.get(&member_id.id).copied().unwrap_or_default());
+            let Some(chain) = log.chain(match_index).filter(|_| match_index > base) else { continue };
+            if !any_record(&|record| record.has_batch(match_index, chain)) {
                 return Err(format!(
-                    "7: node {me} counts batch {upto} of node {}, whose disk has not got it",
-                    voice.id
+                    "7: node {node_id} counts batch {match_index} of node {}, whose disk has not got it",
+                    member_id.id
                 ));
             }
         }
         Ok(())
     }
 
-    /// Invariant 19: a node keeps reporting every batch that was once durable on it, unless a leader truncated it or the voters
-    /// settled on another. A damaged batch is never treated as absent, even if it was not committed.
-    pub(super) fn look_at_claim(&mut self, replica: &Replica) -> Result<(), String> {
-        let (me, log) = (replica.me(), replica.log());
-        let view = self.views.get_mut(&me).expect("checked before");
-        let counts = &replica.counts;
-        let moved = counts.cuts + counts.installs + counts.settled;
-        if moved != view.moved || replica.is_starting_over() {
-            (view.moved, view.head) = (moved, LastEntry::default());
+    /// Invariant 19: a node keeps reporting every batch that was once durable on its disk, unless a leader truncated the batch or
+    /// the voters agreed to replace it. A damaged batch is never treated as absent, even if it was not committed.
+    pub(super) fn check_last_entry(&mut self, replica: &Replica) -> Result<(), String> {
+        let (node_id, log) = (replica.node_id(), replica.log());
+        let view = self.views.get_mut(&node_id).expect("checked before");
+        let stats = &replica.stats;
+        let log_resets = stats.truncations + stats.installs + stats.lost_slots_replaced;
+        if log_resets != view.log_resets || replica.is_replacing_log() {
+            (view.log_resets, view.highest_durable) = (log_resets, LastEntry::default());
         }
-        let (said, head) = (replica.last_entry(), view.head);
-        if said < head && !replica.is_starting_over() {
-            return Err(format!("19: node {me} claims {said:?}, its disk has held {head:?}"));
+        let (claimed, highest_durable) = (replica.last_entry(), view.highest_durable);
+        if claimed < highest_durable && !replica.is_replacing_log() {
+            return Err(format!(
+                "19: node {node_id} claims {claimed:?}, its disk has held {highest_durable:?}"
+            ));
         }
-        if let Some(history) = log.epoch(replica.durable()) {
-            view.head = head.max(LastEntry { history, last: replica.durable() });
+        if let Some(last_epoch) = log.epoch(replica.durable()) {
+            view.highest_durable =
+                highest_durable.max(LastEntry { epoch: last_epoch, index: replica.durable() });
         }
         Ok(())
     }

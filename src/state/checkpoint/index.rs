@@ -1,87 +1,96 @@
-//! The index of a checkpoint: an entry for each leaf, by the id of its table and its first key.
+//! The index of a checkpoint has one entry per leaf, keyed by the table id and the leaf's first key.
 //!
-//! On disk the index is a list of sorted *runs*. The first holds all entries, and each later one the changes of one checkpoint.
-//! A run is stored in pieces that can be decoded alone.
+//! On disk the index is a list of sorted *runs*. The first run holds all entries, and each later run holds the changes of one
+//! checkpoint. A run is stored in chunks that can be decoded independently.
 //!
 //! ```text
 //! record  bytes shared with the previous key | length of the rest | value length | rest of the key | value
-//! value   home | number of records | log index of its last change | notes, as records;  empty if the leaf is gone
+//! value   location | number of records | log index of the last change | summaries, as records;  empty for a removed leaf
 //! ```
 
-use super::{Damaged, Home, Note, PartId};
-use crate::table::{Away, Image};
+use super::{CorruptionError, Location, PartId, SummaryFn};
+use crate::table::{LeafImage, LeafRef};
 use crate::varint;
 
-pub const MALFORMED: Damaged = Damaged::Shape("its index is malformed");
+pub const MALFORMED: CorruptionError = CorruptionError::Malformed("its index is malformed");
 
-/// A piece of a run ends with the record that reaches this size.
-pub const PIECE: usize = 64 << 10;
+/// The target size of a chunk. A chunk ends with the first record that reaches this size.
+pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// The value of a record of the index.
+/// The index entry of one leaf.
 pub struct Entry<'a> {
-    pub away: Away,
-    /// The records from this entry's key to the next one's have not changed after this log index.
-    pub since: u64,
-    pub notes: &'a [u8],
+    pub leaf_ref: LeafRef,
+    /// The key range from this entry to the next entry has not changed after this log index.
+    pub modified_index: u64,
+    pub summaries: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    pub fn write(&self, out: &mut Vec<u8>) {
-        self.away.home.write(out);
-        varint::write(self.away.records.into(), out);
-        varint::write(self.since, out);
-        out.extend_from_slice(self.notes);
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.leaf_ref.location.encode(out);
+        varint::encode(self.leaf_ref.records.into(), out);
+        varint::encode(self.modified_index, out);
+        out.extend_from_slice(self.summaries);
     }
 
     pub fn to_vec(&self) -> Vec<u8> {
-        let mut value = Vec::with_capacity(32 + self.notes.len());
-        self.write(&mut value);
+        let mut value = Vec::with_capacity(32 + self.summaries.len());
+        self.encode(&mut value);
         value
     }
 
     #[inline]
-    pub fn open(mut value: &'a [u8]) -> Option<Entry<'a>> {
-        let home = Home::take(&mut value)?;
-        let records = u32::try_from(varint::take(&mut value)?).ok()?;
-        Some(Entry { away: Away { home, records }, since: varint::take(&mut value)?, notes: value })
+    pub fn decode(mut value: &'a [u8]) -> Option<Entry<'a>> {
+        let location = Location::decode(&mut value)?;
+        let records = u32::try_from(varint::decode(&mut value)?).ok()?;
+        Some(Entry {
+            leaf_ref: LeafRef { location, records },
+            modified_index: varint::decode(&mut value)?,
+            summaries: value,
+        })
     }
 
-    /// Like `open`, for an entry that was checked before.
+    /// Like `decode`, but for an entry that was already validated. Panics if it is malformed.
     #[inline]
-    pub fn of(value: &'a [u8]) -> Entry<'a> {
-        Entry::open(value).expect("the entry was checked when it was read")
+    pub fn decode_trusted(value: &'a [u8]) -> Entry<'a> {
+        Entry::decode(value).expect("the entry was checked when it was read")
     }
 }
 
 /// The length of the prefix that two keys share.
 #[inline]
-pub fn shared(one: &[u8], other: &[u8]) -> usize {
-    let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
-    let equal = 8 * words.take_while(|(a, b)| a == b).count();
-    equal + one[equal..].iter().zip(&other[equal..]).take_while(|(a, b)| a == b).count()
+pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
+    let words = left.as_chunks::<8>().0.iter().zip(right.as_chunks::<8>().0);
+    let equal_len = 8 * words.take_while(|(a, b)| a == b).count();
+    equal_len + left[equal_len..].iter().zip(&right[equal_len..]).take_while(|(a, b)| a == b).count()
 }
 
-/// Encodes records in key order.
+/// Encodes records in key order, with prefix compression of the keys.
 #[derive(Default)]
-pub struct Packer {
+pub struct RecordEncoder {
     pub bytes: Vec<u8>,
-    /// The last key.
-    pub key: Vec<u8>,
+    pub last_key: Vec<u8>,
 }
 
-impl Packer {
+impl RecordEncoder {
     pub fn clear(&mut self) {
         self.bytes.clear();
-        self.key.clear();
+        self.last_key.clear();
     }
 
-    /// Replaces the records by the notes of this leaf, and `key` by the leaf's key in the index.
-    pub fn describe(&mut self, id: PartId, image: &Image, note: Option<Note>, key: &mut Vec<u8>) {
+    /// Resets the encoder to the summaries of this leaf, and sets `key` to the leaf's index key.
+    pub fn summarize_leaf(
+        &mut self,
+        id: PartId,
+        image: &LeafImage,
+        summary_fn: Option<SummaryFn>,
+        key: &mut Vec<u8>,
+    ) {
         self.clear();
-        if let Some(note) = note {
-            for (noted, value) in image.records() {
-                if let Some(length) = note(noted, value) {
-                    noted.copy_to(key);
+        if let Some(summary_fn) = summary_fn {
+            for (record_key, value) in image.records() {
+                if let Some(length) = summary_fn(record_key, value) {
+                    record_key.copy_to(key);
                     self.push(key, &value[..length]);
                 }
             }
@@ -92,22 +101,23 @@ impl Packer {
     }
 
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
-        let shared = shared(&self.key, key);
-        for number in [shared, key.len() - shared, value.len()] {
-            varint::write(number as u64, &mut self.bytes);
+        let shared_len = common_prefix_len(&self.last_key, key);
+        for number in [shared_len, key.len() - shared_len, value.len()] {
+            varint::encode(number as u64, &mut self.bytes);
         }
-        self.bytes.extend_from_slice(&key[shared..]);
+        self.bytes.extend_from_slice(&key[shared_len..]);
         self.bytes.extend_from_slice(value);
-        self.key.truncate(shared);
-        self.key.extend_from_slice(&key[shared..]);
+        self.last_key.truncate(shared_len);
+        self.last_key.extend_from_slice(&key[shared_len..]);
     }
 }
 
-/// Decodes the next record. `key` holds the previous key, and then this one. Returns the value.
+/// Decodes the next record and returns its value. `key` must hold the previous key and is updated in place.
 #[inline(always)]
-pub fn unpack<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let (shared, rest, value) = (varint::take(input)?, varint::take(input)?, varint::take(input)?);
-    key.truncate(usize::try_from(shared).ok().filter(|shared| *shared <= key.len())?);
-    key.extend_from_slice(varint::bytes(input, rest)?);
-    varint::bytes(input, value)
+pub fn decode_record<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let (shared_len, suffix_len, value_len) =
+        (varint::decode(input)?, varint::decode(input)?, varint::decode(input)?);
+    key.truncate(usize::try_from(shared_len).ok().filter(|shared_len| *shared_len <= key.len())?);
+    key.extend_from_slice(varint::take_bytes(input, suffix_len)?);
+    varint::take_bytes(input, value_len)
 }

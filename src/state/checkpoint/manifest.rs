@@ -1,99 +1,119 @@
-//! The manifest of a checkpoint: all that is needed to find and to check the rest.
+//! The manifest of a checkpoint, which holds everything needed to locate and verify the rest.
 //!
 //! ```text
-//! number of the next strip | parts | blocks | runs, each a list of homes
-//! part   id, 2 bytes | 1 if it has notes | records | bytes | digest u128
-//! block  id of the trail | number of its first entry | entries | log index of its last change | home
+//! number of the next extent | parts | blocks | runs, each a list of locations
+//! part   id, 2 bytes | 1 if it has summaries | records | bytes | digest u128
+//! block  history id | number of its first entry | entries | log index of its last change | location
 //! ```
 //! Each list begins with its length. Numbers without a type are `varint`s.
 
-use super::{Damaged, Home, PartId};
+use super::{CorruptionError, Location, PartId};
 use crate::varint;
 
 #[derive(Clone, Debug, Default)]
 pub struct Manifest {
-    pub next_strip: u64,
+    pub next_extent: u64,
     /// Sorted by id.
     pub parts: Vec<Part>,
-    /// Sorted by trail and number.
-    pub blocks: Vec<TrailBlock>,
-    pub runs: Vec<Vec<Home>>,
+    /// Sorted by history id and first entry.
+    pub blocks: Vec<HistoryBlock>,
+    pub runs: Vec<Vec<Location>>,
 }
 
+/// The metadata of one table or history.
 #[derive(Clone, Copy, Debug)]
 pub struct Part {
     pub id: PartId,
-    pub has_notes: bool,
+    pub has_summaries: bool,
     pub count: u64,
     pub bytes: u64,
     pub digest: u128,
 }
 
-/// A block of a trail. It is stored as the ends of its entries, followed by their bytes.
+/// A block of history entries. It is stored as the end offsets of the entries, followed by their bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct TrailBlock {
+pub struct HistoryBlock {
     pub id: PartId,
-    pub first: u64,
+    pub first_entry: u64,
     pub entries: u64,
-    pub since: u64,
-    pub home: Home,
+    pub modified_index: u64,
+    pub location: Location,
 }
 
-impl TrailBlock {
-    pub fn write(&self, out: &mut Vec<u8>) {
+impl HistoryBlock {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id);
-        [self.first, self.entries, self.since].into_iter().for_each(|n| varint::write(n, out));
-        self.home.write(out);
+        [self.first_entry, self.entries, self.modified_index]
+            .into_iter()
+            .for_each(|n| varint::encode(n, out));
+        self.location.encode(out);
     }
 
-    pub fn take(input: &mut &[u8]) -> Option<TrailBlock> {
-        let (id, first, entries) = (varint::array(input)?, varint::take(input)?, varint::take(input)?);
-        Some(TrailBlock { id, first, entries, since: varint::take(input)?, home: Home::take(input)? })
+    pub fn decode(input: &mut &[u8]) -> Option<HistoryBlock> {
+        let (id, first_entry, entries) =
+            (varint::take_array(input)?, varint::decode(input)?, varint::decode(input)?);
+        Some(HistoryBlock {
+            id,
+            first_entry,
+            entries,
+            modified_index: varint::decode(input)?,
+            location: Location::decode(input)?,
+        })
     }
 }
 
 impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        varint::write(self.next_strip, &mut out);
-        write_list(&self.parts, &mut out, |part, out| {
+        varint::encode(self.next_extent, &mut out);
+        encode_list(&self.parts, &mut out, |part, out| {
             out.extend_from_slice(&part.id);
-            [part.has_notes.into(), part.count, part.bytes].into_iter().for_each(|n| varint::write(n, out));
+            [part.has_summaries.into(), part.count, part.bytes]
+                .into_iter()
+                .for_each(|n| varint::encode(n, out));
             out.extend_from_slice(&part.digest.to_le_bytes());
         });
-        write_list(&self.blocks, &mut out, TrailBlock::write);
-        write_list(&self.runs, &mut out, |run, out| write_list(run, out, |home, out| home.write(out)));
+        encode_list(&self.blocks, &mut out, HistoryBlock::encode);
+        encode_list(&self.runs, &mut out, |run, out| {
+            encode_list(run, out, |location, out| location.encode(out))
+        });
         out
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Manifest, Damaged> {
-        Manifest::parse(bytes).ok_or(Damaged::Shape("its manifest is malformed"))
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, CorruptionError> {
+        Manifest::parse(bytes).ok_or(CorruptionError::Malformed("its manifest is malformed"))
     }
 
     fn parse(mut bytes: &[u8]) -> Option<Manifest> {
         let input = &mut bytes;
-        let next_strip = varint::take(input)?;
-        let parts = take_list(input, |input| {
-            let (id, has_notes) = (varint::array(input)?, varint::take(input)? == 1);
-            let (count, bytes) = (varint::take(input)?, varint::take(input)?);
-            Some(Part { id, has_notes, count, bytes, digest: u128::from_le_bytes(varint::array(input)?) })
+        let next_extent = varint::decode(input)?;
+        let parts = decode_list(input, |input| {
+            let (id, has_summaries) = (varint::take_array(input)?, varint::decode(input)? == 1);
+            let (count, bytes) = (varint::decode(input)?, varint::decode(input)?);
+            Some(Part {
+                id,
+                has_summaries,
+                count,
+                bytes,
+                digest: u128::from_le_bytes(varint::take_array(input)?),
+            })
         })?;
-        let blocks = take_list(input, TrailBlock::take)?;
-        let runs = take_list(input, |input| take_list(input, Home::take))?;
+        let blocks = decode_list(input, HistoryBlock::decode)?;
+        let runs = decode_list(input, |input| decode_list(input, Location::decode))?;
         let is_valid = input.is_empty() && parts.is_sorted_by(|a, b| a.id < b.id);
-        is_valid.then_some(Manifest { next_strip, parts, blocks, runs })
+        is_valid.then_some(Manifest { next_extent, parts, blocks, runs })
     }
 
-    pub fn pieces(&self) -> impl Iterator<Item = Home> {
+    pub fn index_chunks(&self) -> impl Iterator<Item = Location> {
         self.runs.iter().flatten().copied()
     }
 }
 
-fn write_list<T>(items: &[T], out: &mut Vec<u8>, write: impl Fn(&T, &mut Vec<u8>)) {
-    varint::write(items.len() as u64, out);
-    items.iter().for_each(|item| write(item, out));
+fn encode_list<T>(items: &[T], out: &mut Vec<u8>, encode: impl Fn(&T, &mut Vec<u8>)) {
+    varint::encode(items.len() as u64, out);
+    items.iter().for_each(|item| encode(item, out));
 }
 
-fn take_list<T>(input: &mut &[u8], take: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
-    (0..varint::take(input)?).map(|_| take(input)).collect()
+fn decode_list<T>(input: &mut &[u8], decode: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
+    (0..varint::decode(input)?).map(|_| decode(input)).collect()
 }

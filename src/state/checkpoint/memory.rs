@@ -1,125 +1,127 @@
-//! Decides which leaves leave memory, and brings leaves back.
+//! Evicts leaves from memory and loads them back.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use super::index::Entry;
-use super::{Damaged, Fetch, Ledger, PartId, Parts, split_key};
-use crate::table::{Unpacker, Want, Wants};
+use super::{CheckpointIndex, CorruptionError, LeafReader, PartId, StateParts, split_key};
+use crate::table::{LeafDecoder, LeafRequest, PrefetchSet};
 
-/// Entries of the index that one slice of work sorts by strip.
-const SORTS: usize = 4096;
+/// The number of index entries that one step groups by extent.
+const ENTRIES_PER_STEP: usize = 4096;
 
-/// Puts leaves that were read into their tables.
+/// Decodes leaves that were read from disk and installs them in their tables.
 #[derive(Default)]
-pub struct Bringer {
-    pub(super) unpacker: Unpacker,
+pub struct LeafLoader {
+    pub(super) decoder: LeafDecoder,
     pub(super) key: Vec<u8>,
 }
 
-impl Bringer {
-    /// `bytes` begin at position `at` of the stream. It is no error if the table no longer needs the leaf.
-    pub fn bring(
+impl LeafLoader {
+    /// Installs `leaf` from `bytes`, which start at stream position `offset`. Succeeds even if the table no longer needs the
+    /// leaf.
+    pub fn load(
         &mut self,
-        parts: &mut impl Parts,
-        want: Want,
-        at: u64,
+        parts: &mut impl StateParts,
+        leaf: LeafRequest,
+        offset: u64,
         bytes: &[u8],
-    ) -> Result<(), Damaged> {
-        let image = self.unpacker.unpack(want.away, want.away.home.within(at, bytes))?;
-        parts.table(want.id).bring(want.away, image, &mut self.key);
+    ) -> Result<(), CorruptionError> {
+        let image = self.decoder.decode(leaf.leaf_ref, leaf.leaf_ref.location.slice(offset, bytes))?;
+        parts.table(leaf.id).install_leaf(leaf.leaf_ref, image, &mut self.key);
         Ok(())
     }
 }
 
-/// The position of eviction, which passes all leaves in key order, like the hand of a clock.
+/// The hand of the CLOCK eviction algorithm, which sweeps all leaves in key order.
 #[derive(Default)]
-pub struct Hand {
+pub struct EvictionCursor {
     table: usize,
-    from: Vec<u8>,
+    next_key: Vec<u8>,
 }
 
-/// After a start: lists all leaves by strip, so that they can be read in the order of the disk.
+/// Groups all leaves by extent after startup, so that they can be loaded with large sequential reads.
 #[derive(Default)]
-pub struct Fill {
-    /// The last key of the index that was listed; `None` when all are.
-    after: Option<Vec<u8>>,
-    strips: BTreeMap<u64, Wants>,
+pub struct Preloader {
+    /// The last index key scanned, or `None` when the scan is complete.
+    last_key: Option<Vec<u8>>,
+    extents: BTreeMap<u64, PrefetchSet>,
 }
 
-impl Ledger {
-    /// The tables whose leaves may be away.
-    pub fn paged(&self) -> impl Iterator<Item = PartId> {
-        self.manifest.parts.iter().filter(|part| part.has_notes).map(|part| part.id)
+impl CheckpointIndex {
+    /// The tables whose leaves can be evicted.
+    pub fn paged_tables(&self) -> impl Iterator<Item = PartId> {
+        self.manifest.parts.iter().filter(|part| part.has_summaries).map(|part| part.id)
     }
 
-    /// Lets the tables read their away leaves from the newest checkpoint.
-    pub fn shelve(&self, parts: &mut impl Parts, fetch: &Arc<dyn Fetch>) {
-        self.paged().for_each(|id| parts.table(id).shelve(id, fetch.clone()));
+    /// Lets the tables read their evicted leaves from the newest checkpoint.
+    pub fn attach(&self, parts: &mut impl StateParts, reader: &Arc<dyn LeafReader>) {
+        self.paged_tables().for_each(|id| parts.table(id).attach(id, reader.clone()));
     }
 
     /// The newest generation of this table that is on disk; `None` if the index does not describe the table.
-    pub(super) fn saved(&self, id: PartId, parts: &mut impl Parts) -> Option<u32> {
-        self.saved.get(&id).copied().filter(|_| parts.table(id).generation() == self.generation)
+    pub(super) fn saved_generation(&self, id: PartId, parts: &mut impl StateParts) -> Option<u32> {
+        self.saved_generations.get(&id).copied().filter(|_| parts.table(id).generation() == self.generation)
     }
 
-    /// Whether the index is in memory. Eviction, fills and repairs need it.
+    /// Whether the index is in memory. Eviction, preloading and repair require it.
     pub fn has_index(&self) -> bool {
-        self.unloaded.is_none()
+        self.pending_load.is_none()
     }
 
-    /// Moves the hand over one inner node. Returns true if that ends a lap.
-    pub fn evict(&self, hand: &mut Hand, parts: &mut impl Parts) -> bool {
-        let Some(id) = self.paged().nth(hand.table) else {
-            *hand = Hand::default();
+    /// Advances the eviction cursor by one inner node. Returns true at the end of a full sweep.
+    pub fn evict(&self, cursor: &mut EvictionCursor, parts: &mut impl StateParts) -> bool {
+        let Some(id) = self.paged_tables().nth(cursor.table) else {
+            *cursor = EvictionCursor::default();
             return true;
         };
-        let (saved, mut whole) = (self.saved(id, parts), Vec::new());
+        let (saved_generation, mut index_key) = (self.saved_generation(id, parts), Vec::new());
         let table = parts.table(id);
-        let next = saved.filter(|_| table.is_shelved()).and_then(|saved| {
-            table.evict_from(&hand.from, saved, |key| {
-                whole.clear();
-                whole.extend_from_slice(&id);
-                key.append_to(&mut whole);
-                Some(Entry::of(self.index.get(&whole)?).away)
+        let next = saved_generation.filter(|_| table.is_attached()).and_then(|saved_generation| {
+            table.evict_from(&cursor.next_key, saved_generation, |key| {
+                index_key.clear();
+                index_key.extend_from_slice(&id);
+                key.append_to(&mut index_key);
+                Some(Entry::decode_trusted(self.index.get(&index_key)?).leaf_ref)
             })
         });
-        hand.table += usize::from(next.is_none());
-        hand.from = next.unwrap_or_default();
+        cursor.table += usize::from(next.is_none());
+        cursor.next_key = next.unwrap_or_default();
         false
     }
 }
 
-impl Fill {
-    pub fn new() -> Fill {
-        Fill { after: Some(Vec::new()), strips: BTreeMap::new() }
+impl Preloader {
+    pub fn new() -> Preloader {
+        Preloader { last_key: Some(Vec::new()), extents: BTreeMap::new() }
     }
 
-    /// Does a slice of the work that precedes `next_group`. Returns true if more is left.
-    pub fn sort(&mut self, ledger: &Ledger) -> bool {
-        let Some(after) = self.after.take() else { return false };
-        let paged: Vec<PartId> = ledger.paged().collect();
-        for (nth, (key, value)) in ledger.index.ascend(Bound::Excluded(&after)).enumerate() {
+    /// Scans the next entries of the index. Returns true if more remain. The scan must finish before `next_group` yields
+    /// anything.
+    pub fn scan_index(&mut self, checkpoint: &CheckpointIndex) -> bool {
+        let Some(last_key) = self.last_key.take() else { return false };
+        let paged_tables: Vec<PartId> = checkpoint.paged_tables().collect();
+        for (index, (key, value)) in checkpoint.index.ascend(Bound::Excluded(&last_key)).enumerate() {
             let id = split_key(&key.to_vec()).0;
-            if paged.contains(&id) {
-                let want = Want { id, away: Entry::of(value).away };
-                self.strips.entry(want.at() / ledger.usage.strip_bytes).or_default().push(want);
+            if paged_tables.contains(&id) {
+                let leaf = LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref };
+                self.extents.entry(leaf.offset() / checkpoint.usage.extent_bytes).or_default().push(leaf);
             }
-            if nth == SORTS {
-                self.after = Some(key.to_vec());
+            if index == ENTRIES_PER_STEP {
+                self.last_key = Some(key.to_vec());
                 break;
             }
         }
-        self.after.is_some()
+        self.last_key.is_some()
     }
 
-    /// The leaves that begin in the next strip, the newest strip first. Some may be in memory already.
-    pub fn next_group(&mut self) -> Option<Wants> {
-        Some(self.after.is_none().then(|| self.strips.pop_last())??.1)
+    /// Returns the leaves that start in the next extent, newest extent first. Some may already be in memory.
+    pub fn next_group(&mut self) -> Option<PrefetchSet> {
+        Some(self.last_key.is_none().then(|| self.extents.pop_last())??.1)
     }
 
     pub fn is_done(&self) -> bool {
-        self.after.is_none() && self.strips.is_empty()
+        self.last_key.is_none() && self.extents.is_empty()
     }
 }

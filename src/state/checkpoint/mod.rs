@@ -1,17 +1,17 @@
 //! Checkpoints: the state at one log index, stored so that the next checkpoint writes only what has changed.
 //!
-//! All checkpoints of a node append to one *stream* of bytes, which is cut into numbered *strips* of equal size. The stream
-//! holds leaves, blocks of trails, and the *index*, which maps the first key of each leaf to its [`Home`] in the stream. A small
-//! *manifest* lists the tables and the homes of the blocks and of the index. Each home includes a hash of its contents, so a lost
-//! or misdirected write is noticed. The caller stores the manifest, and the strips that it refers to.
+//! All checkpoints of a node append to one byte *stream*, which is divided into numbered *extents* of equal size. The stream
+//! holds leaves, history blocks, and the *index*, which maps the first key of each leaf to its [`Location`]. A small *manifest*
+//! lists the tables and the locations of the history blocks and of the index. Each location includes a checksum, so a lost or
+//! misdirected write is detected. The caller stores the manifest and the extents that it references.
 //!
-//! Start with [`Ledger`], which describes the newest checkpoint. [`Writing`] makes the next one, and [`Opening`] turns one into
-//! tables. `memory` moves leaves between the tables and the disk, `repair` replaces damaged ones, and `difference` brings a
-//! checkpoint to a peer.
+//! Start with [`CheckpointIndex`], which describes the newest checkpoint. [`CheckpointWriter`] writes the next checkpoint, and
+//! [`CheckpointOpener`] loads a checkpoint into tables. `memory` evicts and loads leaves, `repair` replaces damaged leaves, and
+//! `delta` transfers a checkpoint to a peer.
 
-mod difference;
+mod checkpoint_index;
+mod delta;
 mod index;
-mod ledger;
 mod manifest;
 mod memory;
 mod open;
@@ -22,141 +22,147 @@ mod stream;
 mod tests;
 mod write;
 
-pub use difference::{Converting, Giving, Receipt, Receiving};
-pub use ledger::Ledger;
-pub use memory::{Bringer, Fill, Hand};
-pub use open::{Leaves, Opened, Opening};
-pub use repair::Suspect;
-pub use write::{Step, Writing};
+pub use checkpoint_index::CheckpointIndex;
+pub use delta::{DeltaReceiver, DeltaSender, ReceiveStep, SnapshotConverter};
+pub use memory::{EvictionCursor, LeafLoader, Preloader};
+pub use open::{CheckpointOpener, LeafMode, OpenedCheckpoint};
+pub use repair::SuspectLeaf;
+pub use write::{CheckpointWriter, WriteStep};
 
-use crate::table::Want;
-use crate::{Key, Table, Trail, varint};
+use crate::table::LeafRequest;
+use crate::{History, Key, Table, varint};
 
-/// A table or trail: its realm, and its number there.
+/// Identifies a *part* of the state, which is a table or a history, by its realm and its number within the realm.
 pub type PartId = [u8; 2];
 
-/// Selects the records from which a realm derives indexes, and returns how many bytes of the value it needs. The index of a
-/// checkpoint holds a copy of these. Only a table with such a function may be used before its leaves are in memory.
-pub type Note = fn(Key<'_>, &[u8]) -> Option<usize>;
+/// Returns the length of a record's *summary*, or `None` if the record has none. A summary is the prefix of the value that a
+/// realm needs to rebuild its derived indexes. The checkpoint index stores all summaries, so a table with this function can be
+/// used before its leaves are loaded. Other tables must be loaded first.
+pub type SummaryFn = fn(Key<'_>, &[u8]) -> Option<usize>;
 
-/// The state, as a checkpoint sees it.
-pub trait Parts {
+/// The tables and histories that a checkpoint stores.
+pub trait StateParts {
     /// All tables, sorted by id.
-    fn tables(&self) -> Vec<(PartId, Option<Note>)>;
+    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)>;
     fn table(&mut self, id: PartId) -> &mut Table;
-    fn trails(&self) -> Vec<(PartId, &Trail)>;
+    fn histories(&self) -> Vec<(PartId, &History)>;
     /// Whether a command is partly applied.
     fn is_busy(&self) -> bool;
 }
 
-/// Reads leaves for callers that cannot wait in any other way. Any thread may use it.
-pub trait Fetch: Send + Sync {
-    /// Blocks until this range of the stream is read. Returns no bytes if it cannot be read.
-    fn read(&self, at: u64, len: usize) -> Vec<u8>;
-    /// The leaf is damaged. Blocks until a peer has supplied its bytes; `None` if that takes too long.
-    fn await_repair(&self, _want: Want) -> Option<Vec<u8>> {
+/// Reads leaves synchronously, for callers that cannot suspend. Usable from any thread.
+pub trait LeafReader: Send + Sync {
+    /// Reads a range of the stream, blocking. Returns an empty vector on failure.
+    fn read(&self, offset: u64, len: usize) -> Vec<u8>;
+    /// Blocks until a peer has supplied the bytes of a damaged leaf. Returns `None` on timeout.
+    fn await_repair(&self, _leaf: LeafRequest) -> Option<Vec<u8>> {
         None
     }
-    /// A leaf is damaged, but its table is in use already. The node must start over.
-    fn give_up(&self, why: &Damaged);
+    /// Reports a damaged leaf in a table that is already in use. The node must restart.
+    fn on_fatal_damage(&self, error: &CorruptionError);
 }
 
-/// Work on a checkpoint for which the caller performs the reads, in any order and many at a time.
-pub trait Reading {
+/// A task that reads from a checkpoint. The caller performs the reads, concurrently and in any order.
+pub trait ReadTask {
     /// The next read that can start now.
-    fn next_read(&mut self) -> Option<Read>;
-    /// Takes the bytes of a read; none if the disk could not read them. After `Damaged::Check`, the caller may repeat the read.
-    fn take(&mut self, read: &Read, bytes: &[u8]) -> Result<(), Damaged>;
+    fn next_read(&mut self) -> Option<ReadRequest>;
+    /// Completes a read. `bytes` is empty if the read failed. After `CorruptionError::Checksum`, the caller may retry the read.
+    fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError>;
 }
 
 /// A range of the stream to read.
 #[derive(Clone, Copy, Debug)]
-pub struct Read {
-    pub at: u64,
+pub struct ReadRequest {
+    pub offset: u64,
     pub len: usize,
-    tag: Tag,
+    tag: ReadTag,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Tag {
-    /// A piece of the index, by run and position.
-    Piece(usize, usize),
-    /// A block of a trail, by its position in the manifest.
+enum ReadTag {
+    /// A chunk of the index, by run and position in the run.
+    IndexChunk(usize, usize),
+    /// A history block, by its position in the manifest.
     Block(usize),
-    /// Each reader has its own numbers for them.
+    /// A group of leaves. Each `ReadTask` defines the meaning of the two numbers.
     Leaves(u64, usize),
 }
 
-/// The position and the length of the shortest range that holds these leaves.
-pub fn span_of(wants: &[Want]) -> (u64, usize) {
-    let at = wants.iter().map(Want::at).min().unwrap_or(0);
-    (at, (wants.iter().map(|want| want.away.home.end()).max().unwrap_or(0) - at) as usize)
+/// The offset and length of the smallest range that covers `leaves`.
+pub fn covering_range(leaves: &[LeafRequest]) -> (u64, usize) {
+    let offset = leaves.iter().map(LeafRequest::offset).min().unwrap_or(0);
+    (offset, (leaves.iter().map(|leaf| leaf.leaf_ref.location.end()).max().unwrap_or(0) - offset) as usize)
 }
 
-/// The table and the first key of a leaf, from its key in the index.
+/// Splits an index key into the table id and the leaf's first key.
 fn split_key(key: &[u8]) -> (PartId, &[u8]) {
     let (id, key) = key.split_first_chunk().expect("a key of the index begins with an id");
     (*id, key)
 }
 
-/// A range of the stream, and its check: the hash of its bytes, or that of a leaf's records.
+/// A range of the stream with its checksum. The checksum of a leaf covers its records. Other checksums cover the raw bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(Rust, packed(4))] // Millions of leaves that are away have one.
-pub struct Home {
-    pub at: u64,
+#[repr(Rust, packed(4))] // Packed because each of millions of evicted leaves stores one.
+pub struct Location {
+    pub offset: u64,
     pub len: u32,
-    pub check: u64,
+    pub checksum: u64,
 }
 
 /// Why a checkpoint must not be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damaged {
-    #[error("its page at position {at} cannot be read, or fails its checksum")]
-    Check { at: u64 },
+pub enum CorruptionError {
+    #[error("its page at position {offset} cannot be read, or fails its checksum")]
+    Checksum { offset: u64 },
     #[error("{0}")]
-    Shape(&'static str),
+    Malformed(&'static str),
 }
 
-impl Home {
+impl Location {
     pub fn end(self) -> u64 {
-        self.at + u64::from(self.len)
+        self.offset + u64::from(self.len)
     }
 
-    /// Whether one read should cover both. The gap is smaller than any strip, so it lies in strips that the two use.
-    pub fn is_just_before(self, next: Home) -> bool {
-        next.at.checked_sub(self.end()).is_some_and(|gap| gap < quorate_base::PAGE as u64)
+    /// Whether one read should cover both `self` and `next`. The gap is smaller than an extent, so the read touches no other
+    /// extent.
+    pub fn can_coalesce(self, next: Location) -> bool {
+        next.offset.checked_sub(self.end()).is_some_and(|gap| gap < quorate_base::PAGE as u64)
     }
 
-    /// Its part of bytes that begin at position `at`; none if they end too early.
-    pub(crate) fn within(self, at: u64, bytes: &[u8]) -> &[u8] {
-        bytes.get((self.at - at) as usize..(self.end() - at) as usize).unwrap_or_default()
+    /// Extracts this range from `bytes`, which start at stream position `offset`. Returns an empty slice if `bytes` is too short.
+    pub(crate) fn slice(self, offset: u64, bytes: &[u8]) -> &[u8] {
+        bytes.get((self.offset - offset) as usize..(self.end() - offset) as usize).unwrap_or_default()
     }
 
-    fn compare(self, check: u64) -> Result<(), Damaged> {
-        if check == { self.check } { Ok(()) } else { Err(Damaged::Check { at: self.at }) }
+    fn verify_checksum(self, checksum: u64) -> Result<(), CorruptionError> {
+        if checksum == { self.checksum } {
+            Ok(())
+        } else {
+            Err(CorruptionError::Checksum { offset: self.offset })
+        }
     }
 
-    fn read(self, tag: Tag) -> Read {
-        Read { at: self.at, len: self.len as usize, tag }
+    fn read_request(self, tag: ReadTag) -> ReadRequest {
+        ReadRequest { offset: self.offset, len: self.len as usize, tag }
     }
 
-    /// The numbers of the strips that hold a part of it. The size of a strip is a power of two.
+    /// The numbers of the extents that this range overlaps. `extent_bytes` must be a power of two.
     #[inline]
-    pub fn strips(self, strip_bytes: u64) -> std::ops::Range<u64> {
-        let bits = strip_bytes.trailing_zeros();
-        self.at >> bits..((self.end() - 1) >> bits) + 1
+    pub fn extents(self, extent_bytes: u64) -> std::ops::Range<u64> {
+        let bits = extent_bytes.trailing_zeros();
+        self.offset >> bits..((self.end() - 1) >> bits) + 1
     }
 
-    fn write(self, out: &mut Vec<u8>) {
-        varint::write(self.at, out);
-        varint::write(self.len.into(), out);
-        out.extend_from_slice(&{ self.check }.to_le_bytes());
+    fn encode(self, out: &mut Vec<u8>) {
+        varint::encode(self.offset, out);
+        varint::encode(self.len.into(), out);
+        out.extend_from_slice(&{ self.checksum }.to_le_bytes());
     }
 
     #[inline]
-    fn take(input: &mut &[u8]) -> Option<Home> {
-        let at = varint::take(input).filter(|at| *at < 1 << 62)?;
-        let len = u32::try_from(varint::take(input)?).ok().filter(|len| *len > 0)?;
-        Some(Home { at, len, check: u64::from_le_bytes(varint::array(input)?) })
+    fn decode(input: &mut &[u8]) -> Option<Location> {
+        let offset = varint::decode(input).filter(|offset| *offset < 1 << 62)?;
+        let len = u32::try_from(varint::decode(input)?).ok().filter(|len| *len > 0)?;
+        Some(Location { offset, len, checksum: u64::from_le_bytes(varint::take_array(input)?) })
     }
 }

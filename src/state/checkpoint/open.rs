@@ -1,262 +1,292 @@
-//! Turns a checkpoint into tables and trails. The caller performs the reads, in any order and many at a time.
+//! Loads a checkpoint into tables and histories. The caller performs the reads, concurrently and in any order.
 //!
-//! The index alone yields the inner nodes of all tables. The leaves of tables that have notes can stay on disk.
+//! The inner nodes of all tables are built from the index alone. The leaves of tables with summaries can stay on disk.
 
 use std::collections::BTreeMap;
 
+use quorate_base::checksum::hash64;
 use quorate_base::planted::{self, Bug};
-use quorate_base::sum::hash64;
 
+use super::checkpoint_index::ExtentUsage;
 use super::index::{self, Entry, MALFORMED};
-use super::ledger::Usage;
 use super::manifest::{Manifest, Part};
-use super::runs::{Next, Runs};
-use super::{Damaged, Ledger, PartId, Read, Reading, Tag, span_of};
-use crate::snapshot::{Loaded, TRAIL};
-use crate::table::{Builder, FIRST, KEY_MAX, Skeleton, Unpacker, Want, Wants};
-use crate::{Table, Trail};
+use super::runs::{MergeStep, RunMerger};
+use super::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, covering_range};
+use crate::snapshot::{HISTORY_TABLE, LoadedPart};
+use crate::table::{
+    Builder, FIRST_GENERATION, InnerNodeBuilder, KEY_MAX, LeafDecoder, LeafRequest, PrefetchSet,
+};
+use crate::{History, Table};
 
-/// Records of the index that one slice of work merges.
-const MERGES: usize = 4000;
+/// The maximum number of index entries that one step merges.
+const MERGES_PER_STEP: usize = 4000;
 
-const NO_STRIP: Damaged = Damaged::Shape("it refers to a strip that it does not list");
+const UNLISTED_EXTENT: CorruptionError =
+    CorruptionError::Malformed("it refers to a strip that it does not list");
 
-/// What the opening does with the leaves of tables that have notes.
+/// How the opener treats the leaves of tables that have summaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaves {
-    /// They stay on disk.
-    Leave,
-    /// They are read and checked, and stay on disk.
-    Check,
+pub enum LeafMode {
+    /// Leave them on disk without reading them.
+    Lazy,
+    /// Read and verify them, but do not keep them in memory.
+    Verify,
     Load,
 }
 
-/// A checkpoint that is ready for use. Its tables must be shelved before a leaf that is away is read.
-pub struct Opened {
-    /// Sorted by realm and place.
-    pub parts: Vec<(u8, u8, Loaded)>,
-    pub ledger: Ledger,
+/// A checkpoint that is ready for use. Call [`CheckpointIndex::attach`] before reading an evicted leaf.
+pub struct OpenedCheckpoint {
+    /// Sorted by realm and table number.
+    pub parts: Vec<(u8, u8, LoadedPart)>,
+    pub checkpoint: CheckpointIndex,
 }
 
-pub struct Opening {
+pub struct CheckpointOpener {
     manifest: Manifest,
-    /// The runs while they are read, and afterwards for the ledger.
-    runs: Runs,
-    missing_pieces: usize,
-    merging: Option<Runs>,
+    /// Collects the chunks of the index. `finish` passes them on to the `CheckpointIndex`.
+    runs: RunMerger,
+    missing_chunks: usize,
+    merge_cursor: Option<RunMerger>,
     is_merged: bool,
-    /// The number of blocks that were requested, and that the trails have. Others have arrived before their turn.
-    asked_blocks: usize,
-    blocks: usize,
-    early: BTreeMap<usize, Vec<u8>>,
-    trails: BTreeMap<PartId, Trail>,
-    growing: Growing,
-    /// Once the index is merged: one for each part of the manifest.
+    /// The number of history blocks requested so far. Blocks are loaded in order, so out-of-order reads wait in `early_blocks`.
+    requested_blocks: usize,
+    loaded_blocks: usize,
+    early_blocks: BTreeMap<usize, Vec<u8>>,
+    histories: BTreeMap<PartId, History>,
+    builders: TableBuilders,
+    /// One table per part of the manifest. Empty until the index is merged.
     tables: Vec<Table>,
-    /// The leaves that are being read, by the position of their strip.
-    groups: BTreeMap<usize, Wants>,
-    unpacker: Unpacker,
+    /// The leaves that are being read, keyed by the position of their extent.
+    in_flight: BTreeMap<usize, PrefetchSet>,
+    decoder: LeafDecoder,
 }
 
-/// What is built from the entries of the index.
-struct Growing {
-    /// One for each part of the manifest, with its notes and the sum of its checks.
-    all: Vec<(Part, Skeleton, Builder, u64)>,
-    at: usize,
+/// Builds the tables from the index entries.
+struct TableBuilders {
+    /// Each part of the manifest with its inner nodes, its summaries and the sum of its leaf checksums.
+    parts: Vec<(Part, InnerNodeBuilder, Builder, u64)>,
+    part_index: usize,
     /// The key of the previous entry, if its leaf has no other key.
-    only: Vec<u8>,
+    previous_sole_key: Vec<u8>,
     key: Vec<u8>,
-    usage: Usage,
-    leaves: Leaves,
-    /// By the position of their strip: the leaves to read before the state is used.
-    needed: Vec<Wants>,
+    usage: ExtentUsage,
+    leaf_mode: LeafMode,
+    /// The leaves that must be read before the state is used, indexed by the position of their extent.
+    required_leaves: Vec<PrefetchSet>,
 }
 
-impl Opening {
-    /// `strips`: the sorted numbers of the checkpoint's strips.
+impl CheckpointOpener {
+    /// `extents` yields the numbers of the checkpoint's extents in ascending order.
     pub fn new(
         manifest: &[u8],
-        strip_bytes: u64,
-        strips: impl Iterator<Item = u64>,
-        leaves: Leaves,
-    ) -> Result<Opening, Damaged> {
+        extent_bytes: u64,
+        extents: impl Iterator<Item = u64>,
+        leaf_mode: LeafMode,
+    ) -> Result<CheckpointOpener, CorruptionError> {
         let manifest = Manifest::decode(manifest)?;
-        let mut usage = Usage::new(strip_bytes, strips.map(|number| (number, 0)).collect());
-        for home in manifest.pieces().chain(manifest.blocks.iter().map(|block| block.home)) {
-            usage.add(home).ok_or(NO_STRIP)?;
+        let mut usage = ExtentUsage::new(extent_bytes, extents.map(|number| (number, 0)).collect());
+        for location in manifest.index_chunks().chain(manifest.blocks.iter().map(|block| block.location)) {
+            usage.add(location).ok_or(UNLISTED_EXTENT)?;
         }
-        let growing = Growing {
-            all: manifest.parts.iter().map(|part| (*part, Skeleton::default(), Builder::new(), 0)).collect(),
-            at: 0,
-            only: Vec::new(),
+        let builders = TableBuilders {
+            parts: manifest
+                .parts
+                .iter()
+                .map(|part| (*part, InnerNodeBuilder::default(), Builder::new(), 0))
+                .collect(),
+            part_index: 0,
+            previous_sole_key: Vec::new(),
             key: Vec::new(),
-            needed: vec![Vec::new(); usage.strips.len()],
-            leaves,
+            required_leaves: vec![Vec::new(); usage.extents.len()],
+            leaf_mode,
             usage,
         };
-        Ok(Opening {
-            runs: Runs::new(&manifest.runs),
-            missing_pieces: manifest.pieces().count(),
+        Ok(CheckpointOpener {
+            runs: RunMerger::new(&manifest.runs),
+            missing_chunks: manifest.index_chunks().count(),
             manifest,
-            merging: None,
+            merge_cursor: None,
             is_merged: false,
-            asked_blocks: 0,
-            blocks: 0,
-            early: BTreeMap::new(),
-            trails: BTreeMap::new(),
-            growing,
+            requested_blocks: 0,
+            loaded_blocks: 0,
+            early_blocks: BTreeMap::new(),
+            histories: BTreeMap::new(),
+            builders,
             tables: Vec::new(),
-            groups: BTreeMap::new(),
-            unpacker: Unpacker::default(),
+            in_flight: BTreeMap::new(),
+            decoder: LeafDecoder::default(),
         })
     }
 
-    fn take_block(&mut self, nth: usize, bytes: &[u8]) -> Result<(), Damaged> {
-        self.manifest.blocks[nth].home.compare(hash64(bytes))?;
-        self.early.insert(nth, bytes.to_vec());
-        while let Some(bytes) = self.early.remove(&self.blocks) {
-            let block = self.manifest.blocks[self.blocks];
-            self.blocks += 1;
-            let trail = self.trails.entry(block.id).or_default();
+    fn on_block_read(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
+        self.manifest.blocks[index].location.verify_checksum(hash64(bytes))?;
+        self.early_blocks.insert(index, bytes.to_vec());
+        while let Some(bytes) = self.early_blocks.remove(&self.loaded_blocks) {
+            let block = self.manifest.blocks[self.loaded_blocks];
+            self.loaded_blocks += 1;
+            let history = self.histories.entry(block.id).or_default();
             let parts = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
-            let loaded =
-                parts.and_then(|(ends, bytes)| trail.load(block.first, ends.as_chunks().0, bytes).ok());
-            loaded.ok_or(Damaged::Shape("a block of its history is malformed"))?;
+            let loaded = parts
+                .and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
+            loaded.ok_or(CorruptionError::Malformed("a block of its history is malformed"))?;
         }
         Ok(())
     }
 
-    fn take_leaves(&mut self, strip: usize, at: u64, bytes: &[u8]) -> Result<(), Damaged> {
-        let group = self.groups.get_mut(&strip).expect("a group stays until its leaves have arrived");
-        while let Some(&Want { id, away }) = group.last() {
-            let nth = self.manifest.parts.partition_point(|part| part.id < id);
-            let bytes = away.home.within(at, bytes);
-            if self.manifest.parts[nth].has_notes && self.growing.leaves == Leaves::Check {
-                self.unpacker.check(away, bytes)?;
-            } else if !self.tables[nth].bring(away, self.unpacker.unpack(away, bytes)?, &mut self.growing.key)
-            {
-                return Err(Damaged::Shape("a leaf differs from its entry in the index"));
+    fn on_leaves_read(&mut self, extent: usize, offset: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
+        let group = self.in_flight.get_mut(&extent).expect("a group stays until its leaves have arrived");
+        while let Some(&LeafRequest { id, leaf_ref }) = group.last() {
+            let index = self.manifest.parts.partition_point(|part| part.id < id);
+            let bytes = leaf_ref.location.slice(offset, bytes);
+            if self.manifest.parts[index].has_summaries && self.builders.leaf_mode == LeafMode::Verify {
+                self.decoder.verify(leaf_ref, bytes)?;
+            } else if !self.tables[index].install_leaf(
+                leaf_ref,
+                self.decoder.decode(leaf_ref, bytes)?,
+                &mut self.builders.key,
+            ) {
+                return Err(CorruptionError::Malformed("a leaf differs from its entry in the index"));
             }
             group.pop();
         }
-        self.groups.remove(&strip);
+        self.in_flight.remove(&extent);
         Ok(())
     }
 
-    /// Whether `work` has something to do.
+    /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        !self.is_merged && self.missing_pieces == 0
+        !self.is_merged && self.missing_chunks == 0
     }
 
-    /// Builds some inner nodes.
-    pub fn work(&mut self) -> Result<(), Damaged> {
-        let runs = self.merging.get_or_insert_with(|| self.runs.clone());
-        for _ in 0..MERGES {
-            let Next::Entry = runs.advance()? else { return self.finish_tables() };
+    /// Builds the inner nodes for up to `MERGES_PER_STEP` index entries.
+    pub fn step(&mut self) -> Result<(), CorruptionError> {
+        let runs = self.merge_cursor.get_or_insert_with(|| self.runs.clone());
+        for _ in 0..MERGES_PER_STEP {
+            let MergeStep::Entry = runs.advance()? else { return self.finish_tables() };
             let (key, value) = runs.entry();
-            self.growing.push(key, value)?;
+            self.builders.push(key, value)?;
         }
         Ok(())
     }
 
-    fn finish_tables(&mut self) -> Result<(), Damaged> {
-        for (part, skeleton, notes, sum) in std::mem::take(&mut self.growing.all) {
-            let kept = if planted::is(Bug::DigestAnew) { 0 } else { part.digest };
-            let mut table =
-                skeleton.finish(part.id, part.bytes, kept, part.has_notes.then(|| notes.finish()));
-            if part.id[1] != TRAIL && (table.len(), sum) != (part.count, part.digest as u64) {
-                return Err(Damaged::Shape("its leaves do not match the digests of their tables"));
+    fn finish_tables(&mut self) -> Result<(), CorruptionError> {
+        for (part, inner_builder, summaries, checksum_total) in std::mem::take(&mut self.builders.parts) {
+            let digest = if planted::is(Bug::DigestAnew) { 0 } else { part.digest };
+            let mut table = inner_builder.finish(
+                part.id,
+                part.bytes,
+                digest,
+                part.has_summaries.then(|| summaries.finish()),
+            );
+            if part.id[1] != HISTORY_TABLE
+                && (table.len(), checksum_total) != (part.count, part.digest as u64)
+            {
+                return Err(CorruptionError::Malformed(
+                    "its leaves do not match the digests of their tables",
+                ));
             }
-            table.begin_generation(FIRST + 1, None);
+            table.begin_generation(FIRST_GENERATION + 1, None);
             self.tables.push(table);
         }
         self.is_merged = true;
         Ok(())
     }
 
-    /// Whether `finish` may be called. Ask after `next_read` has returned `None`.
+    /// Whether `finish` may be called. Check this after `next_read` has returned `None`.
     pub fn is_ready(&self) -> bool {
-        let has_leaves = self.groups.is_empty() && self.growing.needed.is_empty();
-        self.is_merged && has_leaves && self.blocks == self.manifest.blocks.len()
+        let has_leaves = self.in_flight.is_empty() && self.builders.required_leaves.is_empty();
+        self.is_merged && has_leaves && self.loaded_blocks == self.manifest.blocks.len()
     }
 
-    pub fn finish(mut self) -> Result<Opened, Damaged> {
-        let usage = self.growing.usage;
-        if usage.strips.iter().any(|(_, used)| *used == 0) {
-            return Err(Damaged::Shape("it lists a strip that it does not use"));
+    pub fn finish(mut self) -> Result<OpenedCheckpoint, CorruptionError> {
+        let usage = self.builders.usage;
+        if usage.extents.iter().any(|(_, used)| *used == 0) {
+            return Err(CorruptionError::Malformed("it lists a strip that it does not use"));
         }
-        let (mut parts, mut saved) = (Vec::new(), BTreeMap::new());
+        let (mut parts, mut saved_generations) = (Vec::new(), BTreeMap::new());
         for (part, table) in self.manifest.parts.iter().zip(self.tables) {
-            let [realm, place] = part.id;
-            if place == TRAIL {
-                let trail = self.trails.remove(&part.id).unwrap_or_default();
-                if (trail.len(), trail.digest()) != (part.count, part.digest) {
-                    return Err(Damaged::Shape("its history differs from the manifest"));
+            let [realm, table_number] = part.id;
+            if table_number == HISTORY_TABLE {
+                let history = self.histories.remove(&part.id).unwrap_or_default();
+                if (history.len(), history.digest()) != (part.count, part.digest) {
+                    return Err(CorruptionError::Malformed("its history differs from the manifest"));
                 }
-                parts.push((realm, place, Loaded::Trail(trail)));
+                parts.push((realm, table_number, LoadedPart::History(history)));
             } else {
-                saved.insert(part.id, FIRST);
-                parts.push((realm, place, Loaded::Table(table)));
+                saved_generations.insert(part.id, FIRST_GENERATION);
+                parts.push((realm, table_number, LoadedPart::Table(table)));
             }
         }
-        let empty = Ledger::new(usage.strip_bytes);
-        let unloaded = Some(Box::new((self.runs, Builder::new())));
-        let ledger =
-            Ledger { unloaded, generation: FIRST + 1, saved, manifest: self.manifest, usage, ..empty };
-        Ok(Opened { parts, ledger })
+        let empty = CheckpointIndex::new(usage.extent_bytes);
+        let pending_load = Some(Box::new((self.runs, Builder::new())));
+        let checkpoint = CheckpointIndex {
+            pending_load,
+            generation: FIRST_GENERATION + 1,
+            saved_generations,
+            manifest: self.manifest,
+            usage,
+            ..empty
+        };
+        Ok(OpenedCheckpoint { parts, checkpoint })
     }
 }
 
-impl Reading for Opening {
-    fn next_read(&mut self) -> Option<Read> {
+impl ReadTask for CheckpointOpener {
+    fn next_read(&mut self) -> Option<ReadRequest> {
         if let Some(read) = self.runs.next_read(usize::MAX) {
             return Some(read);
         }
-        if let Some(block) = self.manifest.blocks.get(self.asked_blocks) {
-            self.asked_blocks += 1;
-            return Some(block.home.read(Tag::Block(self.asked_blocks - 1)));
+        if let Some(block) = self.manifest.blocks.get(self.requested_blocks) {
+            self.requested_blocks += 1;
+            return Some(block.location.read_request(ReadTag::Block(self.requested_blocks - 1)));
         }
-        let needed = &mut self.growing.needed;
-        let group =
-            std::iter::from_fn(|| self.is_merged.then(|| needed.pop())?).find(|group| !group.is_empty())?;
-        let ((at, len), strip) = (span_of(&group), needed.len());
-        self.groups.insert(strip, group);
-        Some(Read { at, len, tag: Tag::Leaves(strip as u64, 0) })
+        let required_leaves = &mut self.builders.required_leaves;
+        let group = std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?)
+            .find(|group| !group.is_empty())?;
+        let ((offset, len), extent) = (covering_range(&group), required_leaves.len());
+        self.in_flight.insert(extent, group);
+        Some(ReadRequest { offset, len, tag: ReadTag::Leaves(extent as u64, 0) })
     }
 
-    fn take(&mut self, read: &Read, bytes: &[u8]) -> Result<(), Damaged> {
+    fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         match read.tag {
-            Tag::Piece(run, nth) => self.runs.take(run, nth, bytes).map(|()| self.missing_pieces -= 1),
-            Tag::Block(nth) => self.take_block(nth, bytes),
-            Tag::Leaves(strip, _) => self.take_leaves(strip as usize, read.at, bytes),
+            ReadTag::IndexChunk(run, index) => {
+                self.runs.on_read(run, index, bytes).map(|()| self.missing_chunks -= 1)
+            }
+            ReadTag::Block(index) => self.on_block_read(index, bytes),
+            ReadTag::Leaves(extent, _) => self.on_leaves_read(extent as usize, read.offset, bytes),
         }
     }
 }
 
-impl Growing {
+impl TableBuilders {
     #[inline]
-    fn push(&mut self, whole: &[u8], value: &[u8]) -> Result<(), Damaged> {
+    fn push(&mut self, index_key: &[u8], value: &[u8]) -> Result<(), CorruptionError> {
         let (&id, key) =
-            whole.split_first_chunk::<2>().filter(|(_, key)| key.len() <= KEY_MAX).ok_or(MALFORMED)?;
-        let Entry { away, mut notes, .. } = Entry::open(value).ok_or(MALFORMED)?;
-        while self.all.get(self.at).ok_or(MALFORMED)?.0.id != id {
-            self.at += 1;
-            self.only.clear();
+            index_key.split_first_chunk::<2>().filter(|(_, key)| key.len() <= KEY_MAX).ok_or(MALFORMED)?;
+        let Entry { leaf_ref, mut summaries, .. } = Entry::decode(value).ok_or(MALFORMED)?;
+        while self.parts.get(self.part_index).ok_or(MALFORMED)?.0.id != id {
+            self.part_index += 1;
+            self.previous_sole_key.clear();
         }
-        let (part, skeleton, noted, sum) = &mut self.all[self.at];
-        let strip = self.usage.add(away.home).ok_or(NO_STRIP)?;
-        if !part.has_notes || self.leaves != Leaves::Leave {
-            self.needed[strip].push(Want { id, away });
+        let (part, inner_builder, summary_builder, checksum_total) = &mut self.parts[self.part_index];
+        let extent = self.usage.add(leaf_ref.location).ok_or(UNLISTED_EXTENT)?;
+        if !part.has_summaries || self.leaf_mode != LeafMode::Lazy {
+            self.required_leaves[extent].push(LeafRequest { id, leaf_ref });
         }
-        *sum = sum.wrapping_add(away.home.check);
+        *checksum_total = checksum_total.wrapping_add(leaf_ref.location.checksum);
         // A shorter separator is enough if the previous leaf's last key is known.
-        let length = if self.only.is_empty() { key.len() } else { index::shared(&self.only, key) + 1 };
-        skeleton.push(&key[..length], away);
-        self.only.clear();
-        self.only.extend_from_slice(if away.records == 1 { key } else { &[] });
-        while !notes.is_empty() {
-            let value = index::unpack(&mut notes, &mut self.key).ok_or(MALFORMED)?;
-            noted.push(&self.key, value).map_err(|_| MALFORMED)?;
+        let length = if self.previous_sole_key.is_empty() {
+            key.len()
+        } else {
+            index::common_prefix_len(&self.previous_sole_key, key) + 1
+        };
+        inner_builder.push(&key[..length], leaf_ref);
+        self.previous_sole_key.clear();
+        self.previous_sole_key.extend_from_slice(if leaf_ref.records == 1 { key } else { &[] });
+        while !summaries.is_empty() {
+            let value = index::decode_record(&mut summaries, &mut self.key).ok_or(MALFORMED)?;
+            summary_builder.push(&self.key, value).map_err(|_| MALFORMED)?;
         }
         Ok(())
     }

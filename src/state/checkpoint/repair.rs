@@ -1,10 +1,10 @@
-//! Repairs damaged strips. Each of their leaves is brought into memory, from the disk or from a peer, and is written again.
+//! Repairs damaged extents. Each affected leaf is loaded from the disk or from a peer, and then rewritten.
 //!
-//! Leaves have different borders on each node. So a node asks for the records from a key on, and compares them with the check
-//! in its own index.
+//! Leaf boundaries differ between nodes. A node therefore requests a number of records starting at a key, and verifies them
+//! against the checksum in its own index.
 //!
 //! ```text
-//! request  records | check u64 | id of the table | first key
+//! request  record count | checksum u64 | table id | first key
 //! ```
 
 use std::collections::BTreeSet;
@@ -13,142 +13,152 @@ use std::ops::Bound;
 use quorate_base::planted::{self, Bug};
 
 use super::index::Entry;
-use super::{Bringer, Home, Ledger, Parts, split_key};
-use crate::table::{Away, Claim, Image, Want};
+use super::{CheckpointIndex, LeafLoader, Location, StateParts, split_key};
+use crate::table::{LeafImage, LeafRef, LeafRequest, SavedLeaf};
 use crate::varint;
 
-/// Entries of the index that one slice of the search visits.
-const VISITS: usize = 8192;
-/// No leaf has more records.
+/// The number of index entries that one step of the search visits.
+const VISITS_PER_STEP: usize = 8192;
+/// An upper bound on the number of records in a leaf.
 const RECORDS_MAX: u64 = 512;
 
-/// A leaf in a damaged strip.
+/// A leaf in a damaged extent.
 #[derive(Clone, Debug)]
-pub struct Suspect {
-    /// Its key in the index.
+pub struct SuspectLeaf {
+    /// The leaf's index key.
     key: Vec<u8>,
-    away: Away,
+    leaf_ref: LeafRef,
 }
 
-/// A pass over the index that looks for the leaves of damaged strips.
+/// A scan of the index for the leaves in damaged extents.
 #[derive(Default)]
-pub(super) struct Search {
-    strips: BTreeSet<u64>,
-    after: Vec<u8>,
-    /// Strips for the next pass.
-    later: BTreeSet<u64>,
+pub(super) struct DamageSearch {
+    extents: BTreeSet<u64>,
+    last_key: Vec<u8>,
+    /// The extents that the next scan will look for.
+    next_extents: BTreeSet<u64>,
 }
 
-impl Suspect {
-    pub fn want(&self) -> Want {
-        Want { id: split_key(&self.key).0, away: self.away }
+impl SuspectLeaf {
+    pub fn leaf_request(&self) -> LeafRequest {
+        LeafRequest { id: split_key(&self.key).0, leaf_ref: self.leaf_ref }
     }
 
-    /// The leaf's first key.
     pub fn first_key(&self) -> &[u8] {
         split_key(&self.key).1
     }
 
-    /// What to send to the peers.
-    pub fn request(&self) -> Vec<u8> {
+    /// Encodes the request that fetches this leaf from a peer.
+    pub fn repair_request(&self) -> Vec<u8> {
         let mut request = Vec::new();
-        varint::write(self.away.records.into(), &mut request);
-        request.extend_from_slice(&{ self.away.home.check }.to_le_bytes());
+        varint::encode(self.leaf_ref.records.into(), &mut request);
+        request.extend_from_slice(&{ self.leaf_ref.location.checksum }.to_le_bytes());
         request.extend_from_slice(&self.key);
         request
     }
 }
 
-impl Ledger {
-    /// The disk no longer returns this strip correctly.
-    pub fn on_damaged(&mut self, strip: u64) {
-        self.damaged.insert(strip);
-        self.search.later.insert(strip);
+impl CheckpointIndex {
+    /// Marks an extent as damaged and schedules a search for its leaves.
+    pub fn on_damaged_extent(&mut self, extent: u64) {
+        self.damaged_extents.insert(extent);
+        self.search.next_extents.insert(extent);
     }
 
-    pub fn on_damaged_leaf(&mut self, home: Home) {
-        home.strips(self.usage.strip_bytes).for_each(|strip| self.on_damaged(strip));
+    pub fn on_damaged_leaf(&mut self, location: Location) {
+        location.extents(self.usage.extent_bytes).for_each(|extent| self.on_damaged_extent(extent));
     }
 
     pub fn is_searching(&self) -> bool {
-        !self.search.strips.is_empty() || !self.search.later.is_empty()
+        !self.search.extents.is_empty() || !self.search.next_extents.is_empty()
     }
 
-    /// Does a slice of the search, and adds the leaves that it finds.
-    pub fn search(&mut self, suspects: &mut Vec<Suspect>) {
-        let (search, size) = (&mut self.search, self.usage.strip_bytes);
-        if search.strips.is_empty() {
-            (search.strips, search.after) = (std::mem::take(&mut search.later), Vec::new());
+    /// Runs one step of the search, and appends the leaves that it finds to `suspects`.
+    pub fn search(&mut self, suspects: &mut Vec<SuspectLeaf>) {
+        let (search, size) = (&mut self.search, self.usage.extent_bytes);
+        if search.extents.is_empty() {
+            (search.extents, search.last_key) = (std::mem::take(&mut search.next_extents), Vec::new());
         }
-        for (nth, (key, value)) in self.index.ascend(Bound::Excluded(&search.after)).enumerate() {
-            let away = Entry::of(value).away;
-            if away.home.strips(size).any(|strip| search.strips.contains(&strip)) {
-                suspects.push(Suspect { key: key.to_vec(), away });
+        for (index, (key, value)) in self.index.ascend(Bound::Excluded(&search.last_key)).enumerate() {
+            let leaf_ref = Entry::decode_trusted(value).leaf_ref;
+            if leaf_ref.location.extents(size).any(|extent| search.extents.contains(&extent)) {
+                suspects.push(SuspectLeaf { key: key.to_vec(), leaf_ref });
             }
-            if nth == VISITS {
-                return key.copy_to(&mut search.after);
+            if index == VISITS_PER_STEP {
+                return key.copy_to(&mut search.last_key);
             }
         }
-        search.strips.clear();
+        search.extents.clear();
     }
 
-    /// Makes the next checkpoint write this leaf again. Returns false if the leaf is away, or has to wait for a command.
-    pub fn rewrite(&self, parts: &mut impl Parts, suspect: &Suspect) -> bool {
+    /// Makes the next checkpoint rewrite this leaf. Returns false if the leaf is evicted or a command in progress must finish
+    /// first.
+    pub fn mark_for_rewrite(&self, parts: &mut impl StateParts, suspect: &SuspectLeaf) -> bool {
         let (id, key) = split_key(&suspect.key);
         // The command may be rolled back, which would undo the mark.
-        if parts.is_busy() && !parts.table(id).is_shelved() {
+        if parts.is_busy() && !parts.table(id).is_attached() {
             return false;
         }
-        let Some(saved) = self.saved(id, parts) else { return true };
-        match parts.table(id).find_saved(key, suspect.away.home, saved) {
-            Claim::Here(_) => parts.table(id).rewrite(key),
-            Claim::Away(_) => return false,
-            Claim::Gone => {}
+        let Some(saved_generation) = self.saved_generation(id, parts) else { return true };
+        match parts.table(id).find_saved(key, suspect.leaf_ref.location, saved_generation) {
+            SavedLeaf::Resident(_) => parts.table(id).mark_for_rewrite(key),
+            SavedLeaf::Evicted(_) => return false,
+            SavedLeaf::Superseded => {}
         }
         true
     }
 
-    /// Answers a peer's request with the canonical form of its leaf. The records come from the current state, or else from the
-    /// newest checkpoint: the peer may be waiting to apply the very command that has changed them here.
+    /// Serves a peer's repair request with the canonical form of the leaf. Tries the current state first, then the newest
+    /// checkpoint, because the peer may be blocked on the very command that has already changed these records here.
     ///
     /// This makes a few blocking reads.
-    pub fn lend(&self, parts: &mut impl Parts, bringer: &mut Bringer, mut request: &[u8]) -> Option<Vec<u8>> {
-        let records = varint::take(&mut request).filter(|records| *records <= RECORDS_MAX)? as usize;
-        let check = u64::from_le_bytes(varint::array(&mut request)?);
+    pub fn serve_repair(
+        &self,
+        parts: &mut impl StateParts,
+        loader: &mut LeafLoader,
+        mut request: &[u8],
+    ) -> Option<Vec<u8>> {
+        let records = varint::decode(&mut request).filter(|records| *records <= RECORDS_MAX)? as usize;
+        let checksum = u64::from_le_bytes(varint::take_array(&mut request)?);
         let (&id, from) = request.split_first_chunk::<2>()?;
         parts.tables().iter().find(|table| table.0 == id)?;
         let table = &*parts.table(id);
-        let mut answer = |images: Vec<Image>| {
-            let found = images.iter().flat_map(Image::records).filter(|(key, _)| key.order(from).is_ge());
-            let (image, mut bytes) = (bringer.unpacker.pack(&found.take(records).collect())?, Vec::new());
-            let is_lax = planted::is(Bug::TakeLaterRecords) || planted::is(Bug::CheckFromLeaf);
-            (image.write(&mut bytes) == check || is_lax).then_some(bytes)
+        let mut build_response = |images: Vec<LeafImage>| {
+            let candidates =
+                images.iter().flat_map(LeafImage::records).filter(|(key, _)| key.compare(from).is_ge());
+            let (image, mut bytes) = (loader.decoder.pack(&candidates.take(records).collect())?, Vec::new());
+            let skip_checksum = planted::is(Bug::TakeLaterRecords) || planted::is(Bug::CheckFromLeaf);
+            (image.encode(&mut bytes) == checksum || skip_checksum).then_some(bytes)
         };
-        table.images_from(from, records).and_then(&mut answer).or_else(|| {
+        table.images_from(from, records).and_then(&mut build_response).or_else(|| {
             let first = self.index.descend(Bound::Included(request)).next();
-            let mut seen = 0;
-            let later = self.index.ascend(Bound::Excluded(request)).take_while(|(_, value)| {
-                let is_needed = seen < records;
-                seen += Entry::of(value).away.records as usize;
+            let mut record_count = 0;
+            let following = self.index.ascend(Bound::Excluded(request)).take_while(|(_, value)| {
+                let is_needed = record_count < records;
+                record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
                 is_needed
             });
-            let entries = first.into_iter().chain(later).filter(|(key, _)| key.starts_with(&id));
-            answer(entries.filter_map(|(_, value)| table.read_saved(Entry::of(value).away)).collect())
+            let entries = first.into_iter().chain(following).filter(|(key, _)| key.starts_with(&id));
+            build_response(
+                entries
+                    .filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref))
+                    .collect(),
+            )
         })
     }
 }
 
-impl Bringer {
-    /// Takes a peer's answer. Returns true if it is this leaf, which is then in memory.
-    pub fn mend(&mut self, parts: &mut impl Parts, suspect: &Suspect, bytes: &[u8]) -> bool {
-        let (Want { id, away }, mut expected) = (suspect.want(), suspect.away);
+impl LeafLoader {
+    /// Installs the leaf from a peer's response. Returns true if the response matched `suspect` and the leaf is now in memory.
+    pub fn repair(&mut self, parts: &mut impl StateParts, suspect: &SuspectLeaf, bytes: &[u8]) -> bool {
+        let (LeafRequest { id, leaf_ref }, mut expected) = (suspect.leaf_request(), suspect.leaf_ref);
         if planted::is(Bug::CheckFromLeaf) {
-            expected.home.check = self.unpacker.parse(bytes).map_or(0, |(_, check)| check);
+            expected.location.checksum = self.decoder.parse(bytes).map_or(0, |(_, checksum)| checksum);
         }
-        let image = match self.unpacker.parse(bytes) {
-            Some((records, _)) if planted::is(Bug::TakeLaterRecords) => self.unpacker.pack(&records),
-            _ => self.unpacker.unpack(expected, bytes).ok(),
+        let image = match self.decoder.parse(bytes) {
+            Some((records, _)) if planted::is(Bug::TakeLaterRecords) => self.decoder.pack(&records),
+            _ => self.decoder.decode(expected, bytes).ok(),
         };
-        image.is_some_and(|image| parts.table(id).bring(away, image, &mut self.key))
+        image.is_some_and(|image| parts.table(id).install_leaf(leaf_ref, image, &mut self.key))
     }
 }

@@ -1,20 +1,20 @@
-//! Merges the runs of an index, while their pieces are still being read.
+//! Merges the runs of an index while their chunks are still being read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use quorate_base::sum::hash64;
+use quorate_base::checksum::hash64;
 
-use super::index::{MALFORMED, unpack};
-use super::{Damaged, Home, Read, Tag};
+use super::index::{MALFORMED, decode_record};
+use super::{CorruptionError, Location, ReadRequest, ReadTag};
 
-/// The pieces of a run that are read ahead of the merge, if it must not hold all of them.
-pub const AHEAD: usize = 4;
+/// The number of chunks per run that a streaming merge reads ahead.
+pub const READ_AHEAD: usize = 4;
 
-pub enum Next {
-    /// `Runs::entry` returns it.
+pub enum MergeStep {
+    /// An entry is available from `RunMerger::entry`.
     Entry,
-    /// A piece has not arrived yet.
+    /// A chunk has not been read yet.
     Wait,
     End,
 }
@@ -22,109 +22,113 @@ pub enum Next {
 /// A position in a run.
 #[derive(Clone)]
 struct Cursor {
-    homes: Vec<Home>,
-    /// The number of pieces that were decoded completely.
-    done: usize,
-    /// The following pieces, as far as they were requested.
-    pieces: VecDeque<Option<std::sync::Arc<[u8]>>>,
+    locations: Vec<Location>,
+    /// The number of fully decoded chunks.
+    decoded_chunks: usize,
+    /// The requested chunks from the current chunk on. `None` marks a read in flight.
+    chunks: VecDeque<Option<std::sync::Arc<[u8]>>>,
     key: Vec<u8>,
-    /// The current value in the first piece. The next record follows it.
+    /// The range of the current value in the first chunk. The next record starts at its end.
     value: Range<usize>,
 }
 
 impl Cursor {
     #[inline]
-    fn advance(&mut self) -> Result<Next, Damaged> {
-        if matches!(self.pieces.front(), Some(Some(piece)) if piece.len() == self.value.end) {
-            self.pieces.pop_front();
-            (self.done, self.value) = (self.done + 1, 0..0);
+    fn advance(&mut self) -> Result<MergeStep, CorruptionError> {
+        if matches!(self.chunks.front(), Some(Some(chunk)) if chunk.len() == self.value.end) {
+            self.chunks.pop_front();
+            (self.decoded_chunks, self.value) = (self.decoded_chunks + 1, 0..0);
         }
-        let Some(Some(piece)) = self.pieces.front() else {
-            return Ok(if self.done == self.homes.len() { Next::End } else { Next::Wait });
+        let Some(Some(chunk)) = self.chunks.front() else {
+            return Ok(if self.decoded_chunks == self.locations.len() {
+                MergeStep::End
+            } else {
+                MergeStep::Wait
+            });
         };
-        let mut rest = &piece[self.value.end..];
-        let value = unpack(&mut rest, &mut self.key).ok_or(MALFORMED)?;
-        let end = piece.len() - rest.len();
+        let mut rest = &chunk[self.value.end..];
+        let value = decode_record(&mut rest, &mut self.key).ok_or(MALFORMED)?;
+        let end = chunk.len() - rest.len();
         self.value = end - value.len()..end;
-        Ok(Next::Entry)
+        Ok(MergeStep::Entry)
     }
 }
 
-/// Of several records with one key, that of the newest run counts.
+/// A k-way merge of runs. For equal keys the newest run wins, and an empty value is a tombstone.
 #[derive(Clone)]
-pub struct Runs {
-    /// The oldest run first.
+pub struct RunMerger {
+    /// One cursor per run, oldest run first.
     cursors: Vec<Cursor>,
-    /// The cursors that are at a record, with the next one to take last.
+    /// The cursors that point at a record, sorted so that the next record to return is last.
     order: Vec<usize>,
-    /// The cursors whose record was taken. After `Next::Entry`, that is only the entry's.
-    taken: Vec<usize>,
-    last: Vec<u8>,
+    /// The cursors that must advance before the next comparison. After `MergeStep::Entry`, this holds only that entry's cursor.
+    consumed: Vec<usize>,
+    last_key: Vec<u8>,
 }
 
-impl Runs {
-    pub fn new(runs: &[Vec<Home>]) -> Runs {
-        let cursor = |homes: &Vec<Home>| Cursor {
-            homes: homes.clone(),
-            done: 0,
-            pieces: VecDeque::new(),
+impl RunMerger {
+    pub fn new(runs: &[Vec<Location>]) -> RunMerger {
+        let cursor = |locations: &Vec<Location>| Cursor {
+            locations: locations.clone(),
+            decoded_chunks: 0,
+            chunks: VecDeque::new(),
             key: Vec::new(),
             value: 0..0,
         };
         let cursors = runs.iter().map(cursor).collect();
-        Runs { cursors, order: Vec::new(), taken: (0..runs.len()).collect(), last: Vec::new() }
+        RunMerger { cursors, order: Vec::new(), consumed: (0..runs.len()).collect(), last_key: Vec::new() }
     }
 
-    /// The next piece to read, so that each run has up to `ahead` pieces.
-    pub fn next_read(&mut self, ahead: usize) -> Option<Read> {
+    /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in flight.
+    pub fn next_read(&mut self, read_ahead: usize) -> Option<ReadRequest> {
         self.cursors.iter_mut().enumerate().find_map(|(run, cursor)| {
-            let nth = cursor.done + cursor.pieces.len();
-            let home = *cursor.homes.get(nth).filter(|_| cursor.pieces.len() < ahead)?;
-            cursor.pieces.push_back(None);
-            Some(home.read(Tag::Piece(run, nth)))
+            let index = cursor.decoded_chunks + cursor.chunks.len();
+            let location = *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
+            cursor.chunks.push_back(None);
+            Some(location.read_request(ReadTag::IndexChunk(run, index)))
         })
     }
 
-    pub fn take(&mut self, run: usize, nth: usize, bytes: &[u8]) -> Result<(), Damaged> {
+    pub fn on_read(&mut self, run: usize, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
         let cursor = &mut self.cursors[run];
-        cursor.homes[nth].compare(hash64(bytes))?;
-        cursor.pieces[nth - cursor.done] = Some(bytes.into());
+        cursor.locations[index].verify_checksum(hash64(bytes))?;
+        cursor.chunks[index - cursor.decoded_chunks] = Some(bytes.into());
         Ok(())
     }
 
     /// Moves to the next entry.
     #[inline]
-    pub fn advance(&mut self) -> Result<Next, Damaged> {
+    pub fn advance(&mut self) -> Result<MergeStep, CorruptionError> {
         loop {
-            while let Some(&run) = self.taken.last() {
+            while let Some(&run) = self.consumed.last() {
                 match self.cursors[run].advance()? {
-                    Next::Wait => return Ok(Next::Wait),
-                    Next::End => {}
-                    Next::Entry => self.insert(run),
+                    MergeStep::Wait => return Ok(MergeStep::Wait),
+                    MergeStep::End => {}
+                    MergeStep::Entry => self.insert(run),
                 }
-                self.taken.pop();
+                self.consumed.pop();
             }
-            let Some(run) = self.order.pop() else { return Ok(Next::End) };
-            self.taken.push(run);
+            let Some(run) = self.order.pop() else { return Ok(MergeStep::End) };
+            self.consumed.push(run);
             let Cursor { key, value, .. } = &self.cursors[run];
-            match key.cmp(&self.last) {
+            match key.cmp(&self.last_key) {
                 std::cmp::Ordering::Less => return Err(MALFORMED),
                 std::cmp::Ordering::Equal => {}
                 std::cmp::Ordering::Greater => {
-                    self.last.clone_from(key);
+                    self.last_key.clone_from(key);
                     if !value.is_empty() {
-                        return Ok(Next::Entry);
+                        return Ok(MergeStep::Entry);
                     }
                 }
             }
         }
     }
 
-    /// The key and the value at which `advance` has stopped.
+    /// The current key and value. Valid only after `advance` has returned `MergeStep::Entry`.
     #[inline]
     pub fn entry(&self) -> (&[u8], &[u8]) {
-        let Cursor { pieces, key, value, .. } = &self.cursors[self.taken[0]];
-        (key, &pieces[0].as_ref().expect("the entry was decoded from it")[value.clone()])
+        let Cursor { chunks, key, value, .. } = &self.cursors[self.consumed[0]];
+        (key, &chunks[0].as_ref().expect("the entry was decoded from it")[value.clone()])
     }
 
     #[inline]

@@ -1,10 +1,11 @@
-//! Writes a checkpoint in slices of work, while commands continue.
+//! Writes a checkpoint in small steps while commands continue to run.
 //!
-//! It first plans: it collects the changed leaves, and drops the entries of leaves that are gone. It then appends to the stream:
-//! the changed leaves, those that the cleaner takes from sparse strips, the new blocks of the trails, and a run of the index.
-//! Nearly all work is in that second part, in step with the bytes written, because the caller can pace only by bytes.
+//! The planning phases collect the dirty leaves and drop the index entries of removed leaves. The writing phases then append the
+//! dirty leaves, the leaves that the cleaner moves out of sparse extents, the new history blocks, and a run of the index. The
+//! caller can pace only by bytes, so nearly all work happens while writing, in proportion to the bytes written.
 //!
-//! A checkpoint can be abandoned at any point. It changes the ledger's index in place, and keeps the former entries for that case.
+//! A checkpoint can be abandoned at any point. The writer updates the [`CheckpointIndex`] in place and keeps an undo log for that
+//! case.
 
 mod plan;
 
@@ -13,258 +14,272 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use quorate_base::Block;
+use quorate_base::checksum::hash64;
 use quorate_base::planted::{self, Bug};
-use quorate_base::sum::hash64;
 
-use super::index::{Entry, PIECE, Packer};
-use super::ledger::{Ledger, Tour, Usage};
-use super::manifest::{Manifest, Part, TrailBlock};
+use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
+use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
+use super::manifest::{HistoryBlock, Manifest, Part};
 use super::stream::Appender;
-use super::{Home, Note, PartId, Parts};
-use crate::table::{Away, Image, KEYS_AHEAD, Wants};
-use crate::{Table, trail};
+use super::{Location, PartId, StateParts, SummaryFn};
+use crate::table::{LeafImage, LeafRef, PREFETCH_KEYS_MAX, PrefetchSet};
+use crate::{Table, history};
 
-/// A slice of work ends with the group that reaches so many leaves, or bytes.
-const LEAVES: usize = 96;
-const LEAF_BYTES: usize = 128 << 10;
+/// A step ends once it has written this many leaves, or `LEAF_BYTES_PER_STEP` bytes.
+const LEAVES_PER_STEP: usize = 96;
+const LEAF_BYTES_PER_STEP: usize = 128 << 10;
 
-/// The result of a slice of work.
+/// The result of [`CheckpointWriter::step`].
 #[derive(Debug)]
-pub enum Step {
+pub enum WriteStep {
     More,
-    /// Planning is over. The strips that follow take about this many bytes.
+    /// Planning has finished. The value estimates the number of bytes to write.
     Planned(u64),
-    /// The cleaner needs these leaves. If the first value is true, nothing can be done until one of them has arrived.
-    Wants(bool, Wants),
-    /// The next strip, with its number.
-    Strip(u64, Block),
-    /// All strips were returned. The checkpoint consists of this manifest and these strips, both old and new.
+    /// The cleaner needs these leaves in memory. If the flag is true, the writer is blocked until one of them is loaded.
+    NeedsLeaves(bool, PrefetchSet),
+    /// The next extent to write, with its number.
+    Extent(u64, Block),
+    /// All extents were returned. The checkpoint consists of `manifest` and `extents`, which lists both old and new extents.
     Done {
         manifest: Vec<u8>,
-        strips: Vec<u64>,
+        extents: Vec<u64>,
     },
     /// A command has replaced a table before its leaves were collected. The checkpoint must be abandoned.
-    Overtaken,
+    TableReplaced,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// At this position in the list of tables.
+    /// Collecting the dirty leaves of the table at this position.
     Collect(usize),
-    /// At this position in the ledger's stale keys.
+    /// Removing stale index entries, at this list and position in `CheckpointIndex::stale_keys`.
     Retire(usize, usize),
-    /// At this position in the list of tables, of which some are written completely.
+    /// Removing the index entries of tables that are rewritten in full, from this table position on.
     Replace(usize),
-    /// The changed leaves, and then those that the cleaner adds.
+    /// Writing the dirty leaves, then the leaves that the cleaner moves.
     Leaves,
     Blocks,
     Index,
     Done,
 }
 
-pub struct Writing {
+pub struct CheckpointWriter {
     phase: Phase,
-    tables: Vec<(PartId, Option<Note>)>,
+    tables: Vec<(PartId, Option<SummaryFn>)>,
     /// The generation that this checkpoint has ended.
     generation: u32,
     /// The log index of the state.
     index: u64,
     manifest: Manifest,
     stream: Appender,
-    tour: Option<Tour>,
+    cleaner_pass: Option<CleanerPass>,
     /// How many more entries the cleaner may visit, and how many more bytes it may move.
-    quota: (usize, usize),
-    /// The leaves to write. One that is only moved keeps the index of its last change.
-    leaves: VecDeque<(PartId, Image, u64)>,
-    /// The keys in the index of leaves that the cleaner moves once they are in memory.
-    movers: VecDeque<Vec<u8>>,
+    cleaner_quota: (usize, usize),
+    /// The leaves to write, each with its `modified_index`. A leaf that is only moved keeps its old `modified_index`.
+    leaves: VecDeque<(PartId, LeafImage, u64)>,
+    /// The index keys of the leaves that the cleaner will move once they are in memory.
+    pending_moves: VecDeque<Vec<u8>>,
     leaf_bytes: usize,
-    blocks: VecDeque<(PartId, Arc<trail::Block>, u64)>,
-    /// The changes of the index, for a run that is not whole.
+    blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
+    /// The changed index entries, which form the new run unless `is_full_run` is set.
     changes: Table,
-    /// The former entries of the index: those that earlier slices have changed, and those of this slice.
+    /// The undo log of the index, with one chunk of former entries per step. `step_undo` collects the current step's chunk.
     undo: Vec<Vec<u8>>,
-    former: Packer,
-    /// The new run replaces all earlier ones.
-    is_whole: bool,
+    step_undo: RecordEncoder,
+    /// Whether the new run holds the whole index and replaces all earlier runs.
+    is_full_run: bool,
     /// The last key of the run so far.
-    after: Vec<u8>,
-    packer: Packer,
+    last_key: Vec<u8>,
+    encoder: RecordEncoder,
     key: Vec<u8>,
     scratch: Vec<u8>,
 }
 
-impl Writing {
-    /// Begins a checkpoint of the current state, which is that at this log index. No command may be in progress. The cleaner
-    /// tries to keep the strips in use within `room` bytes.
-    pub fn begin(ledger: &mut Ledger, parts: &mut impl Parts, index: u64, room: u64) -> Writing {
-        assert!(!ledger.is_merging() && !parts.is_busy(), "a checkpoint begins too early");
-        let (tables, generation) = (parts.tables(), ledger.generation);
-        ledger.generation += 1;
-        let mut manifest = Manifest { parts: Vec::new(), ..ledger.manifest.clone() };
-        let mut changed = 0;
-        for &(id, note) in &tables {
+impl CheckpointWriter {
+    /// Begins a checkpoint of the current state, which is at log index `index`. No command may be in progress. The cleaner tries
+    /// to keep the used extents within `disk_limit` bytes.
+    pub fn begin(
+        checkpoint: &mut CheckpointIndex,
+        parts: &mut impl StateParts,
+        index: u64,
+        disk_limit: u64,
+    ) -> CheckpointWriter {
+        assert!(!checkpoint.is_merging() && !parts.is_busy(), "a checkpoint begins too early");
+        let (tables, generation) = (parts.tables(), checkpoint.generation);
+        checkpoint.generation += 1;
+        let mut manifest = Manifest { parts: Vec::new(), ..checkpoint.manifest.clone() };
+        let mut changed_bytes = 0;
+        for &(id, summary_fn) in &tables {
             let table = parts.table(id);
-            changed += table.changed().bytes;
+            changed_bytes += table.dirty_stats().bytes;
             if table.generation() != generation {
-                ledger.saved.remove(&id);
+                checkpoint.saved_generations.remove(&id);
             }
-            let saved = ledger.saved.get(&id).copied().unwrap_or(0);
-            ledger.stale.push((id, table.begin_generation(ledger.generation, Some(saved))));
+            let saved_generation = checkpoint.saved_generations.get(&id).copied().unwrap_or(0);
+            checkpoint
+                .stale_keys
+                .push((id, table.begin_generation(checkpoint.generation, Some(saved_generation))));
             let (count, bytes, digest) = (table.len(), table.bytes(), table.digest());
-            manifest.parts.push(Part { id, has_notes: note.is_some(), count, bytes, digest });
+            manifest.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
         }
         let mut blocks = VecDeque::new();
-        for (id, trail) in parts.trails() {
-            let trail = trail.freeze();
-            let (count, bytes, digest) = (trail.len(), trail.bytes(), trail.digest());
-            manifest.parts.push(Part { id, has_notes: false, count, bytes, digest });
-            blocks.extend(trail.map(|block| (id, block, index)));
+        for (id, history) in parts.histories() {
+            let history = history.freeze();
+            let (count, bytes, digest) = (history.len(), history.bytes(), history.digest());
+            manifest.parts.push(Part { id, has_summaries: false, count, bytes, digest });
+            blocks.extend(history.map(|block| (id, block, index)));
         }
         manifest.parts.sort_by_key(|part| part.id);
-        // A checkpoint that changes much makes a whole tour anyway, so it plans a new one.
-        let tour = ledger.tour.clone().filter(|_| changed < ledger.bytes() / 8);
-        Writing {
+        // With this many changes the cleaner scans the whole index anyway, so replace an unfinished pass with a new one.
+        let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.bytes() / 8);
+        CheckpointWriter {
             phase: Phase::Collect(0),
             tables,
             generation,
             index,
             stream: Appender::new(
-                Usage::new(ledger.usage.strip_bytes, ledger.usage.strips.clone()),
-                manifest.next_strip,
+                ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone()),
+                manifest.next_extent,
             ),
             manifest,
-            tour: tour.or_else(|| ledger.plan_tour(room, changed)),
-            quota: (0, 0),
+            cleaner_pass: cleaner_pass.or_else(|| checkpoint.plan_cleaner_pass(disk_limit, changed_bytes)),
+            cleaner_quota: (0, 0),
             leaves: VecDeque::new(),
-            movers: VecDeque::new(),
+            pending_moves: VecDeque::new(),
             leaf_bytes: 0,
             blocks,
             changes: Table::new(),
             undo: Vec::new(),
-            former: Packer::default(),
-            is_whole: false,
-            after: Vec::new(),
-            packer: Packer::default(),
+            step_undo: RecordEncoder::default(),
+            is_full_run: false,
+            last_key: Vec::new(),
+            encoder: RecordEncoder::default(),
             key: Vec::new(),
             scratch: Vec::new(),
         }
     }
 
-    /// Does a slice of work. Must not be called again after `Done` or `Overtaken`.
-    pub fn step(&mut self, ledger: &mut Ledger, parts: &mut impl Parts) -> Step {
-        if self.stream.full.is_empty() {
+    /// Does a bounded amount of work. Must not be called again after `Done` or `TableReplaced`.
+    pub fn step(&mut self, checkpoint: &mut CheckpointIndex, parts: &mut impl StateParts) -> WriteStep {
+        if self.stream.full_extents.is_empty() {
             match self.phase {
-                Phase::Collect(at) => return self.collect(at, ledger, parts),
-                Phase::Retire(list, at) => self.retire_stale(list, at, ledger),
-                Phase::Replace(at) => return self.retire_replaced(at, ledger),
-                Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(ledger),
-                Phase::Leaves => return self.clean(ledger, parts),
+                Phase::Collect(position) => return self.collect(position, checkpoint, parts),
+                Phase::Retire(list, position) => self.retire_stale(list, position, checkpoint),
+                Phase::Replace(position) => return self.retire_replaced(position, checkpoint),
+                Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(checkpoint),
+                Phase::Leaves => return self.clean(checkpoint, parts),
                 Phase::Blocks => self.write_block(),
-                Phase::Index => self.write_piece(ledger),
+                Phase::Index => self.write_index_chunk(checkpoint),
                 Phase::Done => {
-                    self.manifest.next_strip = self.stream.next_strip;
-                    return Step::Done {
+                    self.manifest.next_extent = self.stream.next_extent;
+                    return WriteStep::Done {
                         manifest: self.manifest.encode(),
-                        strips: self.stream.used_strips(),
+                        extents: self.stream.used_extents(),
                     };
                 }
             }
         }
-        self.stream.full.pop_front().map_or(Step::More, |(number, block)| Step::Strip(number, block))
+        self.stream
+            .full_extents
+            .pop_front()
+            .map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
     }
 
-    /// The checkpoint is durable. The next one builds on it.
-    pub fn commit(self, ledger: &mut Ledger) {
+    /// Makes this checkpoint the basis of the next one. Call this only after the checkpoint is durable.
+    pub fn commit(self, checkpoint: &mut CheckpointIndex) {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
-        ledger.saved = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
-        ledger.stale.clear();
+        checkpoint.saved_generations = self.tables.iter().map(|(id, _)| (*id, self.generation)).collect();
+        checkpoint.stale_keys.clear();
         let is_used =
-            |number: &u64| self.stream.usage.strips.binary_search_by_key(number, |strip| strip.0).is_ok();
-        ledger.damaged.retain(is_used);
-        (ledger.manifest, ledger.usage, ledger.tour) = (self.manifest, self.stream.usage, self.tour);
+            |number: &u64| self.stream.usage.extents.binary_search_by_key(number, |extent| extent.0).is_ok();
+        checkpoint.damaged_extents.retain(is_used);
+        (checkpoint.manifest, checkpoint.usage, checkpoint.cleaner_pass) =
+            (self.manifest, self.stream.usage, self.cleaner_pass);
     }
 
-    /// The checkpoint has failed. The next one writes its leaves, too.
-    pub fn abandon(self, ledger: &mut Ledger) {
+    /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for the next checkpoint.
+    pub fn abandon(self, checkpoint: &mut CheckpointIndex) {
         if planted::is(Bug::FreeWhenAbandoned) {
-            let is_freed = |number| self.stream.usage.strips.contains(&(number, 0));
-            ledger.usage.strips.retain(|strip| !is_freed(strip.0));
+            let is_freed = |number| self.stream.usage.extents.contains(&(number, 0));
+            checkpoint.usage.extents.retain(|extent| !is_freed(extent.0));
         }
-        ledger.undo = self.undo;
+        checkpoint.undo = self.undo;
     }
 
-    /// Sets an entry of the index; an empty value removes it. A slice must set each key at most once, and then call `end_slice`.
+    /// Sets an index entry, or removes it if `value` is empty. A step must set each key at most once, because an undo chunk is
+    /// replayed in forward order. The step must then call `end_step`.
     fn set_entry(&mut self, index: &mut Table, key: &[u8], value: &mut Vec<u8>) {
-        let mut note = |old: Option<&[u8]>, value: &mut Vec<u8>| {
-            self.former.push(key, old.unwrap_or_default());
-            let Some(old) = old.map(Entry::of) else { return };
-            self.stream.usage.remove(old.away.home);
+        let mut record_undo = |old: Option<&[u8]>, value: &mut Vec<u8>| {
+            self.step_undo.push(key, old.unwrap_or_default());
+            let Some(old) = old.map(Entry::decode_trusted) else { return };
+            self.stream.usage.remove(old.leaf_ref.location);
             if planted::is(Bug::KeepOldNotes) || planted::is(Bug::KeepOldCount) {
-                spoil(&old, value);
+                corrupt_entry(&old, value);
             }
         };
         if !value.is_empty() {
-            index.put_over(crate::TableKey::in_index(key), value, note);
+            index.put_with(crate::TableKey::for_index(key), value, record_undo);
         } else if let Some(old) = index.get(key) {
-            note(Some(old), value);
+            record_undo(Some(old), value);
             index.remove(key);
         } else {
             return;
         }
-        if !self.is_whole {
-            self.changes.put(crate::TableKey::in_index(key), value);
+        if !self.is_full_run {
+            self.changes.put(crate::TableKey::for_index(key), value);
         }
     }
 
-    fn end_slice(&mut self) {
-        self.undo.push(self.former.bytes.clone());
-        self.former.clear();
+    fn end_step(&mut self) {
+        self.undo.push(self.step_undo.bytes.clone());
+        self.step_undo.clear();
     }
 
     /// Writes leaves in groups, so that the cache misses of a group overlap.
-    fn write_leaves(&mut self, ledger: &mut Ledger) {
-        let (mut keys, mut values): ([Vec<u8>; KEYS_AHEAD], [Vec<u8>; KEYS_AHEAD]) = Default::default();
+    fn write_leaves(&mut self, checkpoint: &mut CheckpointIndex) {
+        let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) =
+            Default::default();
         let (mut count, mut bytes) = (0, 0);
-        while count < LEAVES && bytes < LEAF_BYTES && !self.leaves.is_empty() {
-            let mut group = 0;
-            while group < KEYS_AHEAD
-                && bytes < LEAF_BYTES
-                && let Some((id, image, since)) = self.leaves.pop_front()
+        while count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty() {
+            let mut group_len = 0;
+            while group_len < PREFETCH_KEYS_MAX
+                && bytes < LEAF_BYTES_PER_STEP
+                && let Some((id, image, modified_index)) = self.leaves.pop_front()
             {
-                self.leaves.get(1).inspect(|(_, later, _)| later.prefetch());
-                self.write_leaf((id, since), &image, &mut keys[group], &mut values[group]);
-                (group, bytes) = (group + 1, bytes + image.size());
+                self.leaves.get(1).inspect(|(_, next_image, _)| next_image.prefetch());
+                self.write_leaf((id, modified_index), &image, &mut keys[group_len], &mut values[group_len]);
+                (group_len, bytes) = (group_len + 1, bytes + image.size());
             }
-            ledger.index.foresee(&keys[..group]);
-            for (key, value) in keys.iter().zip(&mut values).take(group) {
-                self.set_entry(&mut ledger.index, key, value);
+            checkpoint.index.prefetch_paths(&keys[..group_len]);
+            for (key, value) in keys.iter().zip(&mut values).take(group_len) {
+                self.set_entry(&mut checkpoint.index, key, value);
             }
-            count += group;
+            count += group_len;
         }
-        self.end_slice();
+        self.end_step();
     }
 
-    /// Appends a leaf to the stream. `key` and `value` receive its entry.
+    /// Appends a leaf to the stream, and stores its index entry in `key` and `value`.
     fn write_leaf(
         &mut self,
-        (id, since): (PartId, u64),
-        image: &Image,
+        (id, modified_index): (PartId, u64),
+        image: &LeafImage,
         key: &mut Vec<u8>,
         value: &mut Vec<u8>,
     ) {
         self.scratch.clear();
-        let check = image.write(&mut self.scratch);
-        let away = Away { home: self.stream.append(&self.scratch, check), records: image.count() as u32 };
-        let note = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1);
-        self.packer.describe(id, image, note, key);
+        let checksum = image.encode(&mut self.scratch);
+        let leaf_ref =
+            LeafRef { location: self.stream.append(&self.scratch, checksum), records: image.count() as u32 };
+        let summary_fn = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1);
+        self.encoder.summarize_leaf(id, image, summary_fn, key);
         value.clear();
-        Entry { away, since, notes: &self.packer.bytes }.write(value);
+        Entry { leaf_ref, modified_index, summaries: &self.encoder.bytes }.encode(value);
     }
 
     fn write_block(&mut self) {
-        let Some((id, block, since)) = self.blocks.pop_front() else {
-            self.manifest.blocks.sort_by_key(|block| (block.id, block.first));
+        let Some((id, block, modified_index)) = self.blocks.pop_front() else {
+            self.manifest.blocks.sort_by_key(|block| (block.id, block.first_entry));
             self.manifest.runs.push(Vec::new());
             self.phase = Phase::Index;
             return;
@@ -272,51 +287,55 @@ impl Writing {
         self.scratch.clear();
         self.scratch.extend_from_slice(block.ends.as_flattened());
         self.scratch.extend_from_slice(&block.bytes);
-        let home = self.append();
-        self.manifest.blocks.push(TrailBlock {
+        let location = self.append();
+        self.manifest.blocks.push(HistoryBlock {
             id,
-            first: block.first,
+            first_entry: block.first,
             entries: block.ends.len() as u64,
-            since,
-            home,
+            modified_index,
+            location,
         });
     }
 
-    /// Writes the next piece of the run: the changes alone, or the whole index.
-    fn write_piece(&mut self, ledger: &Ledger) {
-        let entries = if self.is_whole { &ledger.index } else { &self.changes };
-        self.packer.clear();
-        for (key, value) in entries.ascend(Bound::Excluded(&self.after)) {
+    /// Writes the next chunk of the new run, which holds either the changed entries or the whole index.
+    fn write_index_chunk(&mut self, checkpoint: &CheckpointIndex) {
+        let entries = if self.is_full_run { &checkpoint.index } else { &self.changes };
+        self.encoder.clear();
+        for (key, value) in entries.ascend(Bound::Excluded(&self.last_key)) {
             key.copy_to(&mut self.key);
-            self.packer.push(&self.key, value);
-            if self.packer.bytes.len() >= PIECE {
+            self.encoder.push(&self.key, value);
+            if self.encoder.bytes.len() >= CHUNK_BYTES {
                 break;
             }
         }
-        if self.packer.bytes.is_empty() {
+        if self.encoder.bytes.is_empty() {
             self.manifest.runs.retain(|run| !run.is_empty());
-            self.stream.close_strip();
+            self.stream.close_extent();
             self.phase = Phase::Done;
             return;
         }
-        self.after.clone_from(&self.packer.key);
-        std::mem::swap(&mut self.scratch, &mut self.packer.bytes);
-        let home = self.append();
-        self.manifest.runs.last_mut().expect("the run was begun").push(home);
+        self.last_key.clone_from(&self.encoder.last_key);
+        std::mem::swap(&mut self.scratch, &mut self.encoder.bytes);
+        let location = self.append();
+        self.manifest.runs.last_mut().expect("the run was begun").push(location);
     }
 
     /// Appends `scratch` to the stream.
-    fn append(&mut self) -> Home {
+    fn append(&mut self) -> Location {
         self.stream.append(&self.scratch, hash64(&self.scratch))
     }
 }
 
-/// For planted bugs: gives a new entry the notes or the count of the old one.
-fn spoil(old: &Entry<'_>, value: &mut Vec<u8>) {
+/// Implements planted bugs by copying the summaries or the record count of the old entry into the new one.
+fn corrupt_entry(old: &Entry<'_>, value: &mut Vec<u8>) {
     let bytes = std::mem::take(value);
-    match Entry::open(&bytes) {
-        Some(new) if planted::is(Bug::KeepOldNotes) => Entry { notes: old.notes, ..new }.write(value),
-        Some(new) => Entry { away: Away { records: old.away.records, ..new.away }, ..new }.write(value),
+    match Entry::decode(&bytes) {
+        Some(new) if planted::is(Bug::KeepOldNotes) => {
+            Entry { summaries: old.summaries, ..new }.encode(value)
+        }
+        Some(new) => {
+            Entry { leaf_ref: LeafRef { records: old.leaf_ref.records, ..new.leaf_ref }, ..new }.encode(value)
+        }
         None => {}
     }
 }

@@ -2,10 +2,13 @@
 
 use quorate_base::PAGE;
 
-use super::{BLOCK_HEAD, CHUNK_BYTES, CHUNK_RECORDS, HEAD, Part, RECORD, View, has_read_enough};
+use super::{
+    BLOCK_HEADER_BYTES, CHUNK_BYTES, CHUNK_RECORDS, HEADER_BYTES, Part, RECORD_HEADER_BYTES, SnapshotEncoder,
+    exceeds_read_budget,
+};
 
-/// Follows the rules by which `View::advance` ends chunks, but copies no record.
-pub struct Measure {
+/// Follows the rules by which `SnapshotEncoder::advance` ends chunks, but copies no record.
+pub struct SizeCalculator {
     parts: Vec<(u8, u8, Part)>,
     length: u64,
     /// The records and the bytes of the open chunk.
@@ -13,41 +16,47 @@ pub struct Measure {
     bytes: usize,
 }
 
-fn padded(body: usize) -> u64 {
-    (HEAD + body).next_multiple_of(PAGE) as u64
+fn padded_len(body: usize) -> u64 {
+    (HEADER_BYTES + body).next_multiple_of(PAGE) as u64
 }
 
-impl Measure {
-    /// `view` must not have been advanced.
-    pub fn new(view: View) -> Measure {
-        Measure { length: padded(view.closing.len()), parts: view.parts, records: 0, bytes: 0 }
+impl SizeCalculator {
+    /// `encoder` must not have been advanced.
+    pub fn new(encoder: SnapshotEncoder) -> SizeCalculator {
+        SizeCalculator {
+            length: padded_len(encoder.footer.len()),
+            parts: encoder.parts,
+            records: 0,
+            bytes: 0,
+        }
     }
 
-    /// Continues with at most `visits` records. Returns the length when it is known.
-    pub fn advance(&mut self, visits: usize) -> Option<u64> {
+    /// Measures up to `max_records` more records. Returns the total length when finished.
+    pub fn advance(&mut self, max_records: usize) -> Option<u64> {
         let mut reads = 0;
-        for _ in 0..visits {
+        for _ in 0..max_records {
             match self.parts.last_mut() {
-                Some((_, _, Part::Table(table))) if has_read_enough(table, &mut reads) => break,
+                Some((_, _, Part::Table(table))) if exceeds_read_budget(table, &mut reads) => break,
                 Some((_, _, Part::Table(table))) => match table.next() {
                     Some((key, value)) => {
-                        self.bytes += RECORD + key.len() + value.len();
+                        self.bytes += RECORD_HEADER_BYTES + key.len() + value.len();
                         self.records += 1;
                         if self.records == CHUNK_RECORDS || self.bytes >= CHUNK_BYTES {
-                            self.close();
+                            self.finish_chunk();
                         }
                     }
                     None => drop(self.parts.pop()),
                 },
-                Some((_, _, Part::Trail(trail))) => {
-                    let blocks =
-                        trail.map(|block| padded(BLOCK_HEAD + 4 * block.ends.len() + block.bytes.len()));
+                Some((_, _, Part::History(history))) => {
+                    let blocks = history.map(|block| {
+                        padded_len(BLOCK_HEADER_BYTES + 4 * block.ends.len() + block.bytes.len())
+                    });
                     self.length += blocks.sum::<u64>();
                     self.parts.pop();
-                    self.close();
+                    self.finish_chunk();
                 }
                 None => {
-                    self.close();
+                    self.finish_chunk();
                     return Some(self.length);
                 }
             }
@@ -55,9 +64,9 @@ impl Measure {
         None
     }
 
-    fn close(&mut self) {
+    fn finish_chunk(&mut self) {
         if self.records > 0 {
-            self.length += padded(self.bytes);
+            self.length += padded_len(self.bytes);
         }
         (self.records, self.bytes) = (0, 0);
     }

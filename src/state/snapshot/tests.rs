@@ -1,17 +1,17 @@
 use quorate_base::Rng;
 
 use super::*;
-use crate::trail::Turn;
+use crate::history::ChangeKind;
 
-fn tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
+fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
     let fill = |&size: &u64| {
         let mut table = Table::new();
         for _ in 0..size {
             let key = rng.below(1 << 40).to_be_bytes();
-            let long = if rng.chance(0.001) { 400_000 } else { 200 };
+            let max_len = if rng.chance(0.001) { 400_000 } else { 200 };
             table.put(
                 crate::TableKey::new(&key[..rng.between(3, 8) as usize]).unwrap(),
-                &vec![rng.next_u64() as u8; rng.below(long) as usize],
+                &vec![rng.next_u64() as u8; rng.below(max_len) as usize],
             );
         }
         table
@@ -19,35 +19,35 @@ fn tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
     sizes.iter().map(fill).collect()
 }
 
-fn view(tables: &[Table]) -> View {
-    let part = |(at, table): (usize, &Table)| (at as u8 / 2, at as u8 % 2, table.freeze().into());
-    View::new(Index(7), tables.iter().enumerate().map(part).collect())
+fn new_encoder(tables: &[Table]) -> SnapshotEncoder {
+    let part = |(index, table): (usize, &Table)| (index as u8 / 2, index as u8 % 2, table.freeze().into());
+    SnapshotEncoder::new(Index(7), tables.iter().enumerate().map(part).collect())
 }
 
-fn written(tables: &[Table], slice: usize) -> Vec<u8> {
-    chunks(view(tables), slice)
+fn encode_tables(tables: &[Table], step_records: usize) -> Vec<u8> {
+    encode_all(new_encoder(tables), step_records)
 }
 
-fn chunks(mut view: View, slice: usize) -> Vec<u8> {
+fn encode_all(mut encoder: SnapshotEncoder, step_records: usize) -> Vec<u8> {
     let mut out = Vec::new();
     loop {
-        match view.advance(slice) {
-            Slice::More => {}
-            Slice::Chunk(block) => out.extend_from_slice(block.padded()),
-            Slice::End => return out,
+        match encoder.advance(step_records) {
+            EncodeStep::More => {}
+            EncodeStep::Chunk(block) => out.extend_from_slice(block.padded()),
+            EncodeStep::End => return out,
         }
     }
 }
 
-fn load(bytes: &[u8]) -> Result<Vec<(u8, u8, Table)>, Damaged> {
-    let table = |(realm, place, part)| match part {
-        Loaded::Table(table) => (realm, place, table),
-        Loaded::Trail(_) => panic!("a trail"),
+fn load(bytes: &[u8]) -> Result<Vec<(u8, u8, Table)>, SnapshotError> {
+    let table = |(realm, table_number, part)| match part {
+        LoadedPart::Table(table) => (realm, table_number, table),
+        LoadedPart::History(_) => panic!("a trail"),
     };
-    Ok(parts(bytes)?.into_iter().map(table).collect())
+    Ok(load_parts(bytes)?.into_iter().map(table).collect())
 }
 
-fn parts(bytes: &[u8]) -> Result<Vec<(u8, u8, Loaded)>, Damaged> {
+fn load_parts(bytes: &[u8]) -> Result<Vec<(u8, u8, LoadedPart)>, SnapshotError> {
     let mut loader = Loader::new(Index(7));
     for piece in bytes.chunks(10_000) {
         loader.feed(piece)?;
@@ -56,31 +56,35 @@ fn parts(bytes: &[u8]) -> Result<Vec<(u8, u8, Loaded)>, Damaged> {
 }
 
 #[test]
-fn a_trail_round_trips_with_its_numbers_and_chains() {
+fn history_round_trips_with_numbers_and_chains() {
     let mut rng = Rng::new(9);
     for start in [0, 77] {
-        let mut trail = Trail::default();
-        trail.start_at(start);
+        let mut history = History::default();
+        history.start_at(start);
         let mut heads = vec![None; 3_000];
         for n in 0..40_000u64 {
             let chain = rng.below(heads.len() as u64) as usize;
-            let follows = heads[chain].replace(trail.end());
-            trail.push(follows, Turn::Stays, &[&vec![n as u8; rng.below(60) as usize]]);
+            let previous = heads[chain].replace(history.end());
+            history.push(previous, ChangeKind::Updated, &[&vec![n as u8; rng.below(60) as usize]]);
         }
-        trail.let_go(start + 20_000);
-        let part = || vec![(1, 3, Table::new().freeze().into()), (1, TRAIL, Part::Trail(trail.freeze()))];
-        let bytes = chunks(View::new(Index(7), part()), 1_000);
-        assert_eq!(bytes, chunks(View::new(Index(7), part()), 33));
-        let Some((1, TRAIL, Loaded::Trail(loaded))) = parts(&bytes).unwrap().pop() else { panic!() };
-        assert!(loaded.first() > start && loaded.first() == trail.first() && loaded.end() == trail.end());
-        assert!(loaded.from(0).eq(trail.from(0)));
-        for n in trail.first()..trail.end() {
-            let next = |trail: &Trail| (trail.next(n), trail.back(n, 0, &mut 0));
-            assert_eq!(next(&loaded), next(&trail));
+        history.truncate_front(start + 20_000);
+        let part = || {
+            vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))]
+        };
+        let bytes = encode_all(SnapshotEncoder::new(Index(7), part()), 1_000);
+        assert_eq!(bytes, encode_all(SnapshotEncoder::new(Index(7), part()), 33));
+        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load_parts(&bytes).unwrap().pop() else {
+            panic!()
+        };
+        assert!(loaded.first() > start && loaded.first() == history.first() && loaded.end() == history.end());
+        assert!(loaded.iter_from(0).eq(history.iter_from(0)));
+        for n in history.first()..history.end() {
+            let next = |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
+            assert_eq!(next(&loaded), next(&history));
         }
-        let mut bent = bytes.clone();
-        bent[5_000] ^= 1;
-        assert!(parts(&bent).is_err());
+        let mut corrupted = bytes.clone();
+        corrupted[5_000] ^= 1;
+        assert!(load_parts(&corrupted).is_err());
     }
 }
 
@@ -88,13 +92,13 @@ fn a_trail_round_trips_with_its_numbers_and_chains() {
 fn snapshots_round_trip_regardless_of_slicing() {
     for seed in 0..4 {
         let mut rng = Rng::new(seed);
-        let tables = tables(&mut rng, &[10_000, 0, 1, 3_000, 0]);
-        let bytes = written(&tables, 1_000);
-        assert_eq!(bytes, written(&tables, 1 + seed as usize * 37));
+        let tables = random_tables(&mut rng, &[10_000, 0, 1, 3_000, 0]);
+        let bytes = encode_tables(&tables, 1_000);
+        assert_eq!(bytes, encode_tables(&tables, 1 + seed as usize * 37));
         let loaded = load(&bytes).unwrap();
         assert_eq!(loaded.len(), tables.len());
-        for ((realm, place, loaded), (at, table)) in loaded.iter().zip(tables.iter().enumerate()) {
-            assert_eq!((usize::from(realm * 2 + place), loaded.digest()), (at, table.digest()));
+        for ((realm, table_number, loaded), (index, table)) in loaded.iter().zip(tables.iter().enumerate()) {
+            assert_eq!((usize::from(realm * 2 + table_number), loaded.digest()), (index, table.digest()));
             assert_eq!((loaded.len(), loaded.bytes()), (table.len(), table.bytes()));
         }
     }
@@ -102,71 +106,71 @@ fn snapshots_round_trip_regardless_of_slicing() {
 
 #[test]
 fn insertion_order_does_not_affect_the_snapshot() {
-    let (mut up, mut down) = (Table::new(), Table::new());
+    let (mut ascending, mut descending) = (Table::new(), Table::new());
     for n in 0..5_000u64 {
-        up.put(&n.to_be_bytes(), &n.to_le_bytes());
-        down.put(&(4_999 - n).to_be_bytes(), b"an earlier value");
+        ascending.put(&n.to_be_bytes(), &n.to_le_bytes());
+        descending.put(&(4_999 - n).to_be_bytes(), b"an earlier value");
     }
     for n in 0..5_000u64 {
-        down.put(&n.to_be_bytes(), &n.to_le_bytes());
+        descending.put(&n.to_be_bytes(), &n.to_le_bytes());
     }
-    assert_eq!(written(&[up], 1_000), written(&[down], 1_000));
+    assert_eq!(encode_tables(&[ascending], 1_000), encode_tables(&[descending], 1_000));
 }
 
 #[test]
-fn any_flipped_byte_and_any_cut_is_found() {
+fn bit_flips_and_truncation_are_detected() {
     let mut rng = Rng::new(3);
-    let tables = tables(&mut rng, &[600, 5]);
-    let bytes = written(&tables, 100);
+    let tables = random_tables(&mut rng, &[600, 5]);
+    let bytes = encode_tables(&tables, 100);
     for _ in 0..3_000 {
-        let mut bent = bytes.clone();
-        let at = rng.below(bytes.len() as u64) as usize;
-        bent[at] ^= 1 << rng.below(8);
-        assert!(load(&bent).is_err(), "a bit at {at} changed");
+        let mut corrupted = bytes.clone();
+        let index = rng.below(bytes.len() as u64) as usize;
+        corrupted[index] ^= 1 << rng.below(8);
+        assert!(load(&corrupted).is_err(), "a bit at {index} changed");
     }
     for _ in 0..50 {
         assert!(load(&bytes[..rng.below(bytes.len() as u64 - PAGE as u64) as usize]).is_err());
     }
     let mut other = Loader::new(Index(8));
-    assert_eq!(other.feed(&bytes), Err(Damaged::Misplaced { number: 0 }));
+    assert_eq!(other.feed(&bytes), Err(SnapshotError::Misplaced { chunk_number: 0 }));
 }
 
 #[test]
-fn a_chunk_left_out_or_repeated_is_found() {
+fn missing_or_repeated_chunk_is_detected() {
     let mut rng = Rng::new(4);
-    let tables = tables(&mut rng, &[9_000]);
-    let mut view = view(&tables);
+    let tables = random_tables(&mut rng, &[9_000]);
+    let mut encoder = new_encoder(&tables);
     let mut chunks = Vec::new();
     loop {
-        match view.advance(5_000) {
-            Slice::More => {}
-            Slice::Chunk(block) => chunks.push(block.padded().to_vec()),
-            Slice::End => break,
+        match encoder.advance(5_000) {
+            EncodeStep::More => {}
+            EncodeStep::Chunk(block) => chunks.push(block.padded().to_vec()),
+            EncodeStep::End => break,
         }
     }
     assert!(chunks.len() > 3);
     assert!(load(&chunks.concat()).is_ok());
-    let without: Vec<_> = [&chunks[..1], &chunks[2..]].concat();
-    assert!(matches!(load(&without.concat()), Err(Damaged::Misplaced { number: 1 })));
-    let twice: Vec<_> = [&chunks[..2], &chunks[1..]].concat();
-    assert!(matches!(load(&twice.concat()), Err(Damaged::Misplaced { number: 2 })));
+    let missing_chunk: Vec<_> = [&chunks[..1], &chunks[2..]].concat();
+    assert!(matches!(load(&missing_chunk.concat()), Err(SnapshotError::Misplaced { chunk_number: 1 })));
+    let repeated_chunk: Vec<_> = [&chunks[..2], &chunks[1..]].concat();
+    assert!(matches!(load(&repeated_chunk.concat()), Err(SnapshotError::Misplaced { chunk_number: 2 })));
 }
 
 #[test]
 fn the_length_is_known_without_writing() {
     let mut rng = Rng::new(9);
-    let tables = tables(&mut rng, &[0, 1, 9_000, 4_096, 300]);
-    let mut trail = Trail::default();
-    (0..3_000).for_each(|n| _ = trail.push(None, Turn::Came, &[&vec![7; n % 900]]));
-    for trail in [trail, Trail::default()] {
-        let view = || {
+    let tables = random_tables(&mut rng, &[0, 1, 9_000, 4_096, 300]);
+    let mut history = History::default();
+    (0..3_000).for_each(|n| _ = history.push(None, ChangeKind::Created, &[&vec![7; n % 900]]));
+    for history in [history, History::default()] {
+        let encoder = || {
             let mut parts: Vec<_> =
-                (0..).zip(&tables).map(|(at, table)| (at / 3, at, table.freeze().into())).collect();
-            parts.insert(3, (0, TRAIL, Part::Trail(trail.freeze())));
-            View::new(Index(7), parts)
+                (0..).zip(&tables).map(|(index, table)| (index / 3, index, table.freeze().into())).collect();
+            parts.insert(3, (0, HISTORY_TABLE, Part::History(history.freeze())));
+            SnapshotEncoder::new(Index(7), parts)
         };
-        let mut measure = Measure::new(view());
-        let length = std::iter::repeat_with(|| measure.advance(100)).flatten().next();
-        assert_eq!(length, Some(chunks(view(), 100).len() as u64));
+        let mut calculator = SizeCalculator::new(encoder());
+        let length = std::iter::repeat_with(|| calculator.advance(100)).flatten().next();
+        assert_eq!(length, Some(encode_all(encoder(), 100).len() as u64));
     }
 }

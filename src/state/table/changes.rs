@@ -1,58 +1,60 @@
 //! Tracks which leaves have changed, so that a checkpoint writes only those.
 //!
-//! Each checkpoint ends a *generation*, and each leaf knows the generation of its last change. A checkpoint does not freeze the
-//! table, because every later write would then copy an inner node. It collects the changed leaves in key order while writes
-//! continue. A write to a leaf that is not collected yet hands over the old page first.
+//! Each checkpoint ends a *generation*, and each leaf records the generation of its last change. A checkpoint does not freeze the
+//! table, because every later write would then copy an inner node. Instead, it collects the dirty leaves in key order while
+//! writes continue. A write to a leaf that is not collected yet first preserves the old page for the checkpoint.
 
 use quorate_base::planted::{self, Bug};
 
-use super::image::Image;
+use super::image::LeafImage;
 use super::inner::{Children, Node};
-use super::leaf::{Leaf, Resident};
-use super::page::{Page, View};
-use super::{Table, fetch};
+use super::leaf::{Leaf, ResidentLeaf};
+use super::page::{Page, PageView};
+use super::{Table, prefetch_line};
 
 /// The generation of a new table, and of leaves that were loaded.
-pub(crate) const FIRST: u32 = 1;
+pub(crate) const FIRST_GENERATION: u32 = 1;
 
-pub(super) struct Changes {
+pub(super) struct ChangeTracker {
     pub generation: u32,
-    /// Keys that were first in a leaf when this generation began, and have lost that place. The index must drop their entries.
-    stale: Keys,
+    /// Keys that were the first key of a leaf when this generation began, but no longer are. The index must drop their entries.
+    stale_keys: KeyList,
     /// An estimate of the leaves that have changed in this generation.
-    changed: Changed,
-    collecting: Option<Collecting>,
-    /// Pages that writes have handed over to the collector.
-    handed: Vec<Image>,
-    /// In a view: the lengths of the original's `stale` and `handed` when the view was taken.
-    taken_at: (usize, usize),
+    dirty: DirtyStats,
+    collector: Option<Collector>,
+    /// Old pages that writes have preserved for the checkpoint in progress.
+    preserved_pages: Vec<LeafImage>,
+    /// In a view, the lengths of the original's `stale_keys` and `preserved_pages` when the view was taken. Used by
+    /// `Table::roll_back`.
+    savepoint: (usize, usize),
 }
 
-/// An amount of changed leaves.
+/// The number and total size of dirty leaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changed {
+pub struct DirtyStats {
     pub leaves: u64,
     pub bytes: u64,
 }
 
-struct Collecting {
+/// The progress of a checkpoint's scan for dirty leaves.
+struct Collector {
     /// Leaves of this generation or an earlier one are on disk already.
-    saved: u32,
+    saved_generation: u32,
     /// Leaves whose first key is less than this were collected.
-    from: Vec<u8>,
+    next_key: Vec<u8>,
 }
 
-/// Keys in one buffer.
+/// A list of keys, packed into one buffer.
 #[derive(Default)]
-pub(crate) struct Keys {
+pub(crate) struct KeyList {
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
-impl Keys {
-    pub fn get(&self, at: usize) -> Option<&[u8]> {
-        let end = *self.ends.get(at)?;
-        Some(&self.bytes[at.checked_sub(1).map_or(0, |before| self.ends[before])..end])
+impl KeyList {
+    pub fn get(&self, index: usize) -> Option<&[u8]> {
+        let end = *self.ends.get(index)?;
+        Some(&self.bytes[index.checked_sub(1).map_or(0, |previous| self.ends[previous])..end])
     }
 
     fn truncate(&mut self, count: usize) {
@@ -61,142 +63,164 @@ impl Keys {
     }
 }
 
-impl Default for Changes {
-    fn default() -> Changes {
-        Changes {
-            generation: FIRST,
-            stale: Keys::default(),
-            changed: Changed::default(),
-            collecting: None,
-            handed: Vec::new(),
-            taken_at: (0, 0),
+impl Default for ChangeTracker {
+    fn default() -> ChangeTracker {
+        ChangeTracker {
+            generation: FIRST_GENERATION,
+            stale_keys: KeyList::default(),
+            dirty: DirtyStats::default(),
+            collector: None,
+            preserved_pages: Vec::new(),
+            savepoint: (0, 0),
         }
     }
 }
 
-impl Changes {
-    pub fn for_view(&self) -> Changes {
-        Changes { taken_at: (self.stale.ends.len(), self.handed.len()), ..Changes::default() }
+impl ChangeTracker {
+    pub fn for_view(&self) -> ChangeTracker {
+        ChangeTracker {
+            savepoint: (self.stale_keys.ends.len(), self.preserved_pages.len()),
+            ..ChangeTracker::default()
+        }
     }
 
-    /// See `Tray::touch`.
+    /// See `PagePool::mark_dirty`.
     #[inline]
-    pub fn touch<'a>(&mut self, leaf: &'a mut Resident, renames: bool) -> &'a mut Page {
+    pub fn mark_dirty<'a>(&mut self, leaf: &'a mut ResidentLeaf, changes_first_key: bool) -> &'a mut Page {
         if leaf.generation != self.generation {
-            self.touch_first(leaf);
+            self.on_first_write(leaf);
         }
-        if renames && leaf.renamed != self.generation {
-            self.rename(leaf);
+        if changes_first_key && leaf.first_key_generation != self.generation {
+            self.retire_first_key(leaf);
         }
         &mut leaf.page
     }
 
     #[cold]
-    fn touch_first(&mut self, leaf: &mut Resident) {
-        self.count(&leaf.page);
-        if self.is_owed(leaf) && !planted::is(Bug::CollectLaterChange) {
-            self.handed.push(Image(leaf.page.clone()));
+    fn on_first_write(&mut self, leaf: &mut ResidentLeaf) {
+        self.count_dirty(&leaf.page);
+        if self.is_uncollected(leaf) && !planted::is(Bug::CollectLaterChange) {
+            self.preserved_pages.push(LeafImage(leaf.page.clone()));
         }
         leaf.generation = self.generation;
     }
 
     #[cold]
-    fn rename(&mut self, leaf: &mut Resident) {
-        if View(&leaf.page).count() > 0 && !planted::is(Bug::KeepRemovedLeaf) {
-            View(&leaf.page).key(0).append_to(&mut self.stale.bytes);
-            self.stale.ends.push(self.stale.bytes.len());
+    fn retire_first_key(&mut self, leaf: &mut ResidentLeaf) {
+        if PageView(&leaf.page).count() > 0 && !planted::is(Bug::KeepRemovedLeaf) {
+            PageView(&leaf.page).key(0).append_to(&mut self.stale_keys.bytes);
+            self.stale_keys.ends.push(self.stale_keys.bytes.len());
         }
-        leaf.renamed = self.generation;
+        leaf.first_key_generation = self.generation;
     }
 
-    /// Makes a leaf of a page that a split has created.
-    pub fn adopt(&mut self, page: Page) -> Leaf {
-        self.count(&page);
-        Leaf::new(page, if planted::is(Bug::ForgetSplit) { FIRST } else { self.generation })
+    /// Wraps a page created by a split in a new dirty leaf.
+    pub fn new_leaf(&mut self, page: Page) -> Leaf {
+        self.count_dirty(&page);
+        Leaf::new(page, if planted::is(Bug::ForgetSplit) { FIRST_GENERATION } else { self.generation })
     }
 
-    fn count(&mut self, page: &[u8]) {
-        self.changed.leaves += 1;
-        self.changed.bytes += page.len() as u64;
+    fn count_dirty(&mut self, page: &[u8]) {
+        self.dirty.leaves += 1;
+        self.dirty.bytes += page.len() as u64;
     }
 
     /// Whether the checkpoint in progress has yet to collect this leaf.
-    fn is_owed(&self, leaf: &Resident) -> bool {
-        let Some(Collecting { saved, from }) = &self.collecting else { return false };
-        let is_later = leaf.generation == self.generation && !planted::is(Bug::CollectLaterChange);
-        let page = View(&leaf.page);
-        leaf.generation > *saved && !is_later && page.count() > 0 && page.key(0).order(from).is_ge()
+    fn is_uncollected(&self, leaf: &ResidentLeaf) -> bool {
+        let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
+        let is_newer = leaf.generation == self.generation && !planted::is(Bug::CollectLaterChange);
+        let page = PageView(&leaf.page);
+        leaf.generation > *saved_generation
+            && !is_newer
+            && page.count() > 0
+            && page.key(0).compare(next_key).is_ge()
     }
 }
 
 impl Table {
     /// The leaves that have changed since the last checkpoint began. Before the first one, that is the whole table.
-    pub fn changed(&self) -> Changed {
-        match self.tray.changes.generation {
-            FIRST => Changed { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes },
-            _ => self.tray.changes.changed,
+    pub fn dirty_stats(&self) -> DirtyStats {
+        match self.pool.changes.generation {
+            FIRST_GENERATION => {
+                DirtyStats { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes }
+            }
+            _ => self.pool.changes.dirty,
         }
     }
 
-    /// Returns to a view of this table that the current command has taken. Unlike an assignment, this keeps track of the
-    /// changed leaves.
+    /// Restores the table from a view that the current command took. Unlike an assignment, this preserves the tracking of dirty
+    /// leaves.
     pub fn roll_back(&mut self, view: &Table) {
         (self.root, self.count) = (view.root.clone(), view.count);
-        (self.bytes, self.digest, self.tray.paging.away) = (view.bytes, view.digest, view.away());
-        let (stale, handed) = view.tray.changes.taken_at;
-        self.tray.changes.stale.truncate(stale);
-        self.tray.changes.handed.truncate(handed);
+        (self.bytes, self.digest, self.pool.paging.evicted_count) =
+            (view.bytes, view.digest, view.evicted_count());
+        let (stale_len, preserved_len) = view.pool.changes.savepoint;
+        self.pool.changes.stale_keys.truncate(stale_len);
+        self.pool.changes.preserved_pages.truncate(preserved_len);
     }
 
     pub(crate) fn generation(&self) -> u32 {
-        self.tray.changes.generation
+        self.pool.changes.generation
     }
 
-    /// Begins generation `next`, and returns the stale keys of the previous one. With `saved`, also begins to collect the leaves
+    /// Begins generation `next`, and returns the stale keys of the previous one. With `saved_generation`, also begins to collect the leaves
     /// that have changed after that generation.
-    pub(crate) fn begin_generation(&mut self, next: u32, saved: Option<u32>) -> Keys {
-        let collecting = saved.map(|saved| Collecting { saved, from: Vec::new() });
-        let fresh = Changes { generation: next, collecting, ..Changes::default() };
-        std::mem::replace(&mut self.tray.changes, fresh).stale
+    pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
+        let collector =
+            saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
+        let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
+        std::mem::replace(&mut self.pool.changes, tracker).stale_keys
     }
 
     /// Collects the changed leaves below one inner node. Returns true when all are collected. No command may be in progress.
-    pub(crate) fn collect(&mut self, mut each: impl FnMut(Image)) -> bool {
-        let changes = &self.tray.changes;
-        let Some(collecting) = &changes.collecting else { return true };
-        let (leaves, next) = self.changed_from(&collecting.from, collecting.saved);
-        let changed =
-            || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collecting.saved);
-        changed().for_each(|leaf| fetch(leaf.page.as_ptr()));
-        changed().filter(|leaf| changes.is_owed(leaf)).for_each(|leaf| each(Image(leaf.page.clone())));
-        let collecting = next.map(|from| Collecting { saved: collecting.saved, from: from.to_vec() });
-        self.tray.changes.handed.drain(..).for_each(each);
-        self.tray.changes.collecting = collecting;
-        self.tray.changes.collecting.is_none()
+    pub(crate) fn collect(&mut self, mut visit: impl FnMut(LeafImage)) -> bool {
+        let changes = &self.pool.changes;
+        let Some(collector) = &changes.collector else { return true };
+        let (leaves, next) = self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
+        let dirty_leaves = || {
+            leaves
+                .iter()
+                .filter_map(Leaf::resident)
+                .filter(|leaf| leaf.generation > collector.saved_generation)
+        };
+        dirty_leaves().for_each(|leaf| prefetch_line(leaf.page.as_ptr()));
+        dirty_leaves()
+            .filter(|leaf| changes.is_uncollected(leaf))
+            .for_each(|leaf| visit(LeafImage(leaf.page.clone())));
+        let collector = next.map(|next_key| Collector {
+            saved_generation: collector.saved_generation,
+            next_key: next_key.to_vec(),
+        });
+        self.pool.changes.preserved_pages.drain(..).for_each(visit);
+        self.pool.changes.collector = collector;
+        self.pool.changes.collector.is_none()
     }
 
-    /// The leaves of one inner node, from the one that holds `key` on; and the upper bound of that node.
+    /// Returns the leaf for `key` with its right siblings, and the upper bound of their parent's key range.
     #[inline]
-    pub(super) fn node_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
-        self.changed_from(key, 0)
+    pub(super) fn leaves_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
+        self.dirty_leaves_from(key, 0)
     }
 
-    /// Like `node_from`. But if a node above `key` has not changed after generation `saved`, returns no leaves and its bound.
+    /// Like `leaves_from`, but skips a subtree that has not changed after `saved_generation` by returning no leaves and its upper
+    /// bound.
     #[inline]
-    fn changed_from(&self, key: &[u8], saved: u32) -> (&[Leaf], Option<&[u8]>) {
+    fn dirty_leaves_from(&self, key: &[u8], saved_generation: u32) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {
             Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,
         };
-        let mut upper = None;
+        let mut upper_bound = None;
         loop {
-            if node.changed <= saved {
-                return (&[], upper);
+            if node.max_generation <= saved_generation {
+                return (&[], upper_bound);
             }
-            let at = node.find(key);
+            let index = node.find(key);
             match &node.children {
-                Children::Leaves(leaves) => return (&leaves[at..], upper),
-                Children::Inners(inners) => (upper, node) = (node.upper(at).or(upper), &inners[at]),
+                Children::Leaves(leaves) => return (&leaves[index..], upper_bound),
+                Children::Inners(inners) => {
+                    (upper_bound, node) = (node.upper_bound(index).or(upper_bound), &inners[index])
+                }
             }
         }
     }

@@ -3,15 +3,15 @@
 use std::ops::Bound;
 
 use super::inner::{Children, Inner, Node};
-use super::page::{Key, View};
+use super::page::{Key, PageView};
 use super::paging::Paging;
-use super::{DEPTH, Table};
+use super::{DEPTH_MAX, Table};
 
-/// A leaf, and the path to it: at each level the node and the index of the child.
+/// A leaf and the path to it, as the node and child index at each level.
 struct Cursor<'a> {
-    path: [Option<(&'a Inner, usize)>; DEPTH],
+    path: [Option<(&'a Inner, usize)>; DEPTH_MAX],
     depth: usize,
-    page: View<'a>,
+    page: PageView<'a>,
     paging: &'a Paging,
 }
 
@@ -19,50 +19,50 @@ struct Cursor<'a> {
 pub struct Ascend<'a> {
     cursor: Cursor<'a>,
     /// Index of the next record in the page.
-    at: usize,
+    index: usize,
 }
 
 /// Records in descending order of keys.
 pub struct Descend<'a> {
     cursor: Cursor<'a>,
     /// One past the index of the next record in the page.
-    at: usize,
+    index: usize,
 }
 
 /// Which child to descend to.
 #[derive(Clone, Copy)]
-enum Way<'k> {
+enum Seek<'k> {
     First,
     Last,
-    To(&'k [u8]),
+    Key(&'k [u8]),
 }
 
 impl<'a> Cursor<'a> {
-    fn new(table: &'a Table, way: Way<'_>) -> Cursor<'a> {
+    fn new(table: &'a Table, seek: Seek<'_>) -> Cursor<'a> {
         let mut cursor =
-            Cursor { path: [None; DEPTH], depth: 0, page: View(&[]), paging: &table.tray.paging };
+            Cursor { path: [None; DEPTH_MAX], depth: 0, page: PageView(&[]), paging: &table.pool.paging };
         match &table.root {
-            Node::Leaf(leaf) => cursor.page = View(cursor.paging.page(leaf)),
-            Node::Inner(inner) => cursor.down(inner, way),
+            Node::Leaf(leaf) => cursor.page = PageView(cursor.paging.page(leaf)),
+            Node::Inner(inner) => cursor.descend(inner, seek),
         }
         cursor
     }
 
-    fn down(&mut self, mut node: &'a Inner, way: Way<'_>) {
+    fn descend(&mut self, mut node: &'a Inner, seek: Seek<'_>) {
         loop {
-            let at = match way {
-                Way::First => 0,
-                Way::Last => node.children.len() - 1,
-                Way::To(key) => node.find(key),
+            let index = match seek {
+                Seek::First => 0,
+                Seek::Last => node.children.len() - 1,
+                Seek::Key(key) => node.find(key),
             };
-            self.path[self.depth] = Some((node, at));
+            self.path[self.depth] = Some((node, index));
             self.depth += 1;
             match &node.children {
-                Children::Leaves(pages) => {
-                    self.page = View(self.paging.page(&pages[at]));
+                Children::Leaves(leaves) => {
+                    self.page = PageView(self.paging.page(&leaves[index]));
                     return;
                 }
-                Children::Inners(inners) => node = &inners[at],
+                Children::Inners(inners) => node = &inners[index],
             }
         }
     }
@@ -71,18 +71,18 @@ impl<'a> Cursor<'a> {
     fn step(&mut self, forward: bool) -> bool {
         while self.depth > 0 {
             self.depth -= 1;
-            let Some((node, at)) = self.path[self.depth] else { return false };
+            let Some((node, index)) = self.path[self.depth] else { return false };
             let last = node.children.len() - 1;
-            if at == if forward { last } else { 0 } {
+            if index == if forward { last } else { 0 } {
                 continue;
             }
-            let at = if forward { at + 1 } else { at - 1 };
-            self.path[self.depth] = Some((node, at));
+            let index = if forward { index + 1 } else { index - 1 };
+            self.path[self.depth] = Some((node, index));
             self.depth += 1;
             match &node.children {
-                Children::Leaves(pages) => self.page = View(self.paging.page(&pages[at])),
+                Children::Leaves(leaves) => self.page = PageView(self.paging.page(&leaves[index])),
                 Children::Inners(inners) => {
-                    self.down(&inners[at], if forward { Way::First } else { Way::Last });
+                    self.descend(&inners[index], if forward { Seek::First } else { Seek::Last });
                 }
             }
             return true;
@@ -93,17 +93,17 @@ impl<'a> Cursor<'a> {
 
 impl<'a> Ascend<'a> {
     pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Ascend<'a> {
-        let way = match from {
-            Bound::Included(key) | Bound::Excluded(key) => Way::To(key),
-            Bound::Unbounded => Way::First,
+        let seek = match from {
+            Bound::Included(key) | Bound::Excluded(key) => Seek::Key(key),
+            Bound::Unbounded => Seek::First,
         };
-        let cursor = Cursor::new(table, way);
-        let at = match from {
-            Bound::Included(key) => cursor.page.find(key).unwrap_or_else(|at| at),
-            Bound::Excluded(key) => cursor.page.find(key).map_or_else(|at| at, |at| at + 1),
+        let cursor = Cursor::new(table, seek);
+        let index = match from {
+            Bound::Included(key) => cursor.page.find(key).unwrap_or_else(|index| index),
+            Bound::Excluded(key) => cursor.page.find(key).map_or_else(|index| index, |index| index + 1),
             Bound::Unbounded => 0,
         };
-        Ascend { cursor, at }
+        Ascend { cursor, index }
     }
 }
 
@@ -111,30 +111,30 @@ impl<'a> Iterator for Ascend<'a> {
     type Item = (Key<'a>, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.at == self.cursor.page.count() {
+        while self.index == self.cursor.page.count() {
             if !self.cursor.step(true) {
                 return None;
             }
-            self.at = 0;
+            self.index = 0;
         }
-        self.at += 1;
-        Some((self.cursor.page.key(self.at - 1), self.cursor.page.value(self.at - 1)))
+        self.index += 1;
+        Some((self.cursor.page.key(self.index - 1), self.cursor.page.value(self.index - 1)))
     }
 }
 
 impl<'a> Descend<'a> {
     pub(super) fn new(table: &'a Table, from: Bound<&[u8]>) -> Descend<'a> {
-        let way = match from {
-            Bound::Included(key) | Bound::Excluded(key) => Way::To(key),
-            Bound::Unbounded => Way::Last,
+        let seek = match from {
+            Bound::Included(key) | Bound::Excluded(key) => Seek::Key(key),
+            Bound::Unbounded => Seek::Last,
         };
-        let cursor = Cursor::new(table, way);
-        let at = match from {
-            Bound::Included(key) => cursor.page.find(key).map_or_else(|at| at, |at| at + 1),
-            Bound::Excluded(key) => cursor.page.find(key).unwrap_or_else(|at| at),
+        let cursor = Cursor::new(table, seek);
+        let index = match from {
+            Bound::Included(key) => cursor.page.find(key).map_or_else(|index| index, |index| index + 1),
+            Bound::Excluded(key) => cursor.page.find(key).unwrap_or_else(|index| index),
             Bound::Unbounded => cursor.page.count(),
         };
-        Descend { cursor, at }
+        Descend { cursor, index }
     }
 }
 
@@ -142,13 +142,13 @@ impl<'a> Iterator for Descend<'a> {
     type Item = (Key<'a>, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.at == 0 {
+        while self.index == 0 {
             if !self.cursor.step(false) {
                 return None;
             }
-            self.at = self.cursor.page.count();
+            self.index = self.cursor.page.count();
         }
-        self.at -= 1;
-        Some((self.cursor.page.key(self.at), self.cursor.page.value(self.at)))
+        self.index -= 1;
+        Some((self.cursor.page.key(self.index), self.cursor.page.value(self.index)))
     }
 }

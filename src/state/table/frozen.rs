@@ -1,4 +1,4 @@
-//! A table as it was at one moment, to be read once from start to end.
+//! A point-in-time view of a table, for a single sequential scan.
 
 use std::sync::Arc;
 use std::vec;
@@ -6,32 +6,32 @@ use std::vec;
 use super::Table;
 use super::inner::{Children, Node};
 use super::leaf::Leaf;
-use super::page::{Key, Page, View};
+use super::page::{Key, Page, PageView};
 use super::paging::Paging;
 
-/// Away leaves are read together if they are adjacent on disk, up to this many bytes.
-const AHEAD: u64 = 256 << 10;
+/// The limit for one coalesced read of evicted leaves that are adjacent on disk.
+const READ_AHEAD_BYTES: u64 = 256 << 10;
 
-/// Returns records in key order, and releases each page after it was read. A page that the live table has
-/// replaced since is freed then. One that it still uses is no longer shared, so the next write need not copy it.
-pub struct Frozen {
-    /// Nodes still to be read; the next one is at the end.
+/// Yields records in key order and releases each page after reading it. This frees pages that the live table has replaced, and
+/// spares the live table a copy of pages that it still uses.
+pub struct FrozenTable {
+    /// The unvisited nodes at each level of the tree, deepest level last.
     levels: Vec<vec::IntoIter<Node>>,
     paging: Paging,
-    /// Away leaves that were read in advance; the next one is at the end.
-    ahead: Vec<Page>,
+    /// Evicted leaves that were read ahead, in reverse order.
+    read_ahead: Vec<Page>,
     page: Option<Page>,
-    at: usize,
+    index: usize,
     count: u64,
     bytes: u64,
     digest: u128,
 }
 
-impl Frozen {
-    pub(super) fn new(table: &Table) -> Frozen {
+impl FrozenTable {
+    pub(super) fn new(table: &Table) -> FrozenTable {
         let Table { count, bytes, digest, .. } = *table;
-        let (levels, paging) = (vec![vec![table.root.clone()].into_iter()], table.tray.paging.for_view());
-        Frozen { levels, paging, ahead: Vec::new(), page: None, at: 0, count, bytes, digest }
+        let (levels, paging) = (vec![vec![table.root.clone()].into_iter()], table.pool.paging.for_view());
+        FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, index: 0, count, bytes, digest }
     }
 
     /// Records in the whole table, whether read or not.
@@ -54,23 +54,23 @@ impl Frozen {
 
     /// Whether the next record may cost a blocking read.
     pub fn may_block(&self) -> bool {
-        let is_read = self.page.as_ref().is_none_or(|page| self.at == View(page).count());
-        let is_away =
-            |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Away(_)), ..]);
-        is_read && self.ahead.is_empty() && self.levels.last().is_some_and(is_away)
+        let is_page_done = self.page.as_ref().is_none_or(|page| self.index == PageView(page).count());
+        let is_evicted =
+            |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..]);
+        is_page_done && self.read_ahead.is_empty() && self.levels.last().is_some_and(is_evicted)
     }
 
     /// The next record.
-    #[allow(clippy::should_implement_trait)] // It lends records, which an `Iterator` cannot.
+    #[allow(clippy::should_implement_trait)] // The records borrow from `self`, which `Iterator` does not allow.
     pub fn next(&mut self) -> Option<(Key<'_>, &[u8])> {
-        while self.page.as_ref().is_none_or(|page| self.at == View(page).count()) {
+        while self.page.as_ref().is_none_or(|page| self.index == PageView(page).count()) {
             self.page = None;
             self.page = Some(self.next_page()?);
-            self.at = 0;
+            self.index = 0;
         }
-        let view = View(self.page.as_ref()?);
-        self.at += 1;
-        Some((view.key(self.at - 1), view.value(self.at - 1)))
+        let view = PageView(self.page.as_ref()?);
+        self.index += 1;
+        Some((view.key(self.index - 1), view.value(self.index - 1)))
     }
 
     fn next_page(&mut self) -> Option<Page> {
@@ -80,26 +80,25 @@ impl Frozen {
                 continue;
             };
             match node {
-                Node::Leaf(Leaf::Here(resident)) => return Some(resident.page),
-                Node::Leaf(Leaf::Away(first)) => {
-                    if self.ahead.is_empty() {
+                Node::Leaf(Leaf::Resident(resident)) => return Some(resident.page),
+                Node::Leaf(Leaf::Evicted(first)) => {
+                    if self.read_ahead.is_empty() {
                         let mut run = vec![first];
                         for node in self.levels.last()?.as_slice() {
-                            let Node::Leaf(Leaf::Away(next)) = node else { continue };
-                            if !run[run.len() - 1].home.is_just_before(next.home)
-                                || next.home.at > first.home.at + AHEAD
+                            let Node::Leaf(Leaf::Evicted(next)) = node else { continue };
+                            if !run[run.len() - 1].location.can_coalesce(next.location)
+                                || next.location.offset > first.location.offset + READ_AHEAD_BYTES
                             {
                                 break;
                             }
                             run.push(*next);
                         }
-                        self.ahead.extend(self.paging.read(&run).into_iter().rev());
+                        self.read_ahead.extend(self.paging.read(&run).into_iter().rev());
                     }
-                    return self.ahead.pop();
+                    return self.read_ahead.pop();
                 }
                 Node::Inner(inner) => {
-                    // Exclusively owned if the live table has replaced it; otherwise both hold the children for a
-                    // while.
+                    // If the live table has replaced this node, take its children. Otherwise clone the references to them.
                     let children = match Arc::try_unwrap(inner) {
                         Ok(inner) => inner.children,
                         Err(shared) => shared.children.clone(),

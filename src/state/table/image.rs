@@ -5,120 +5,127 @@
 //! ```
 //! All numbers are `varint`s.
 //!
-//! A leaf's *check* is the low half of its records' contribution to the table's digest. So the checks in the index add up to the
-//! digest, and a checkpoint can be compared with a peer's without reading any leaf.
+//! A leaf's checksum is the low 64 bits of its records' contribution to the table's digest. The checksums in the index therefore
+//! add up to the low half of the digest, and two checkpoints can be compared without reading any leaf.
 
+use quorate_base::checksum::hash64;
 use quorate_base::planted::{self, Bug};
-use quorate_base::sum::hash64;
 
-use super::leaf::Away;
-use super::page::{self, Key, PAGE_MAX, Page, View};
-use super::tray::Tray;
-use super::{KEY_MAX, content, fetch};
-use crate::checkpoint::Damaged;
+use super::leaf::LeafRef;
+use super::page::{self, Key, PAGE_MAX, Page, PageView};
+use super::page_pool::PagePool;
+use super::{KEY_MAX, prefetch_line, record_hash};
+use crate::checkpoint::CorruptionError;
 use crate::varint;
 
-/// The records of a leaf at one moment. It shares the page with the table until the table changes it.
-pub(crate) struct Image(pub(super) Page);
+/// An immutable copy-on-write reference to a leaf's page.
+pub(crate) struct LeafImage(pub(super) Page);
 
-impl Image {
-    /// At least the size of the canonical form.
+impl LeafImage {
+    /// An upper bound on the size of the canonical form.
     pub fn size(&self) -> usize {
         self.0.len()
     }
 
     /// Prefetches the page, or its beginning if it is large.
     pub fn prefetch(&self) {
-        (0..self.size().min(PAGE_MAX)).step_by(64).for_each(|at| fetch(self.0.as_ptr().wrapping_add(at)));
+        (0..self.size().min(PAGE_MAX))
+            .step_by(64)
+            .for_each(|offset| prefetch_line(self.0.as_ptr().wrapping_add(offset)));
     }
 
     pub fn count(&self) -> usize {
-        View(&self.0).count()
+        PageView(&self.0).count()
     }
 
     pub fn first_key(&self) -> Key<'_> {
-        View(&self.0).key(0)
+        PageView(&self.0).key(0)
     }
 
     pub fn records(&self) -> impl Iterator<Item = (Key<'_>, &[u8])> {
-        page::entries(View(&self.0))
+        page::entries(PageView(&self.0))
     }
 
-    /// Appends the canonical form, and returns the leaf's check.
-    pub fn write(&self, out: &mut Vec<u8>) -> u64 {
-        let (first, last) = (self.first_key(), View(&self.0).key(self.count() - 1));
-        let shared = first.shared_with(&last);
-        varint::write(self.count() as u64, out);
-        varint::write(shared as u64, out);
+    /// Appends the canonical form and returns the leaf's checksum.
+    pub fn encode(&self, out: &mut Vec<u8>) -> u64 {
+        let (first, last) = (self.first_key(), PageView(&self.0).key(self.count() - 1));
+        let prefix_len = first.common_prefix_len(&last);
+        varint::encode(self.count() as u64, out);
+        varint::encode(prefix_len as u64, out);
         first.append_to(out);
-        out.truncate(out.len() - (first.len() - shared));
-        let mut check = 0u64;
+        out.truncate(out.len() - (first.len() - prefix_len));
+        let mut checksum = 0u64;
         for (key, value) in self.records() {
             let end = out.len();
             key.append_to(out);
-            check = check.wrapping_add(content(hash64(&out[end..]), value) as u64);
+            checksum = checksum.wrapping_add(record_hash(hash64(&out[end..]), value) as u64);
             out.truncate(end);
-            varint::write((key.len() - shared) as u64, out);
-            varint::write(value.len() as u64, out);
-            key.tail_after(shared, out);
+            varint::encode((key.len() - prefix_len) as u64, out);
+            varint::encode(value.len() as u64, out);
+            key.append_suffix(prefix_len, out);
             out.extend_from_slice(value);
         }
-        check
+        checksum
     }
 }
 
 type Records<'a> = Vec<(Key<'a>, &'a [u8])>;
 
-/// Turns canonical forms into pages. It keeps its buffers from one leaf to the next.
+/// Decodes leaves from their canonical form, reusing its buffers.
 #[derive(Default)]
-pub(crate) struct Unpacker {
-    tray: Tray,
+pub(crate) struct LeafDecoder {
+    pool: PagePool,
     key: Vec<u8>,
 }
 
-impl Unpacker {
-    /// Makes a page of the bytes of a leaf, if they match its entry in the index.
-    pub fn unpack(&mut self, away: Away, bytes: &[u8]) -> Result<Image, Damaged> {
-        let records = self.check(away, bytes)?;
-        Ok(Image(page::pack(&records, &mut self.tray)))
+impl LeafDecoder {
+    /// Verifies `bytes` against `leaf_ref` and builds a page from them.
+    pub fn decode(&mut self, leaf_ref: LeafRef, bytes: &[u8]) -> Result<LeafImage, CorruptionError> {
+        let records = self.verify(leaf_ref, bytes)?;
+        Ok(LeafImage(page::pack(&records, &mut self.pool)))
     }
 
-    /// Returns the records of a leaf, if they match its entry in the index.
-    pub fn check<'a>(&mut self, away: Away, bytes: &'a [u8]) -> Result<Records<'a>, Damaged> {
+    /// Parses the records in `bytes`, and verifies their count and checksum against `leaf_ref`.
+    pub fn verify<'a>(&mut self, leaf_ref: LeafRef, bytes: &'a [u8]) -> Result<Records<'a>, CorruptionError> {
         let is_trusted = planted::is(Bug::SkipLeafCheck);
-        let is_right = |(records, check): &(Records<'_>, u64)| {
-            (records.len() == away.records as usize && *check == { away.home.check }) || is_trusted
+        let is_valid = |(records, checksum): &(Records<'_>, u64)| {
+            (records.len() == leaf_ref.records as usize && *checksum == { leaf_ref.location.checksum })
+                || is_trusted
         };
-        Ok(self.parse(bytes).filter(is_right).ok_or(Damaged::Check { at: away.home.at })?.0)
+        Ok(self
+            .parse(bytes)
+            .filter(is_valid)
+            .ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?
+            .0)
     }
 
-    /// Makes a page of records in key order. `None`: there are none, or they do not fit.
-    pub fn pack(&mut self, records: &Records<'_>) -> Option<Image> {
-        fits(records).then(|| Image(page::pack(records, &mut self.tray)))
+    /// Packs sorted records into a page. Returns `None` if `records` is empty or does not fit.
+    pub fn pack(&mut self, records: &Records<'_>) -> Option<LeafImage> {
+        fits(records).then(|| LeafImage(page::pack(records, &mut self.pool)))
     }
 
-    /// The records and their check. `None`: the bytes are not a valid leaf.
+    /// Parses the records and computes their checksum. Returns `None` if the leaf is malformed.
     pub fn parse<'a>(&mut self, mut bytes: &'a [u8]) -> Option<(Records<'a>, u64)> {
         let input = &mut bytes;
-        let (count, shared) = (varint::take(input)?, varint::take(input)?);
-        let prefix = varint::bytes(input, shared)?;
+        let (count, prefix_len) = (varint::decode(input)?, varint::decode(input)?);
+        let prefix = varint::take_bytes(input, prefix_len)?;
         let mut records = Vec::with_capacity((count as usize).min(PAGE_MAX));
-        let (mut check, mut previous) = (0u64, None);
+        let (mut checksum, mut previous) = (0u64, None);
         for _ in 0..count {
-            let (tail, value) = (varint::take(input)?, varint::take(input)?);
-            let (tail, value) = (varint::bytes(input, tail)?, varint::bytes(input, value)?);
-            let key = Key::of(prefix, tail);
+            let (tail, value) = (varint::decode(input)?, varint::decode(input)?);
+            let (tail, value) = (varint::take_bytes(input, tail)?, varint::take_bytes(input, value)?);
+            let key = Key::new(prefix, tail);
             if key.len() > KEY_MAX || previous.replace(tail).is_some_and(|previous| previous >= tail) {
                 return None;
             }
             key.copy_to(&mut self.key);
-            check = check.wrapping_add(content(hash64(&self.key), value) as u64);
+            checksum = checksum.wrapping_add(record_hash(hash64(&self.key), value) as u64);
             records.push((key, value));
         }
-        (fits(&records) && input.is_empty()).then_some((records, check))
+        (fits(&records) && input.is_empty()).then_some((records, checksum))
     }
 }
 
 fn fits(records: &Records<'_>) -> bool {
-    records.len() == 1 || records.len() > 1 && page::packed(records) <= PAGE_MAX
+    records.len() == 1 || records.len() > 1 && page::packed_size(records) <= PAGE_MAX
 }

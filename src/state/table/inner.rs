@@ -1,28 +1,28 @@
 //! An inner node: children of one kind, and the separators between them.
 //!
-//! Inner nodes are few (one for a hundred leaves), so they use plain vectors. All separators of a
-//! node share a prefix. The first eight bytes after it are stored in a separate vector, and a search reads nothing else
-//! unless two of them are equal.
+//! Inner nodes are rare (one per hundred leaves), so they use plain vectors. All separators of a node share a prefix. A
+//! separator's *head* is its first eight bytes after that prefix. Heads are stored in a separate vector, and a search reads a
+//! full separator only if its head equals the key's.
 
 use std::sync::Arc;
 
 use super::leaf::Leaf;
-use super::page::{self, PAGE_LOW, PAGE_MAX, Put, View};
-use super::tray::Tray;
-use super::{FIRST, Way, fetch, fetch_lines};
+use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
+use super::page_pool::PagePool;
+use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 
 /// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
 /// of its children.
 pub(super) const FANOUT: usize = 128;
 /// Incrementing this many reference counts takes as long as copying a page.
-const COUNTS_PER_PAGE: usize = 16;
+const REFCOUNTS_PER_PAGE: usize = 16;
 /// The maximum number of children of a merged node, so that it does not soon split again.
-const MERGED: usize = FANOUT * 3 / 4;
-const LOW: usize = FANOUT / 4;
-/// The list of a node's leaves grows by this many. Doubling would waste memory that cannot be evicted.
-const GROWTH: usize = 16;
-/// Heads in a cache line.
-const LINE: usize = 8;
+const MERGED_MAX: usize = FANOUT * 3 / 4;
+const MERGE_THRESHOLD: usize = FANOUT / 4;
+/// The increment by which a node's vector of leaves grows. Doubling would waste memory that cannot be evicted.
+const GROWTH_STEP: usize = 16;
+/// The number of separator heads per cache line.
+const HEADS_PER_LINE: usize = 8;
 
 #[derive(Clone)]
 pub(super) enum Node {
@@ -36,15 +36,15 @@ pub(super) enum Children {
     Inners(Vec<Arc<Inner>>),
 }
 
-/// Child `i` holds the keys from separator `i - 1` on, below separator `i`.
+/// Child `i` holds the keys from separator `i - 1` (inclusive) to separator `i` (exclusive).
 #[derive(Clone)]
 pub(super) struct Inner {
     separators: Separators,
     pub children: Children,
     /// Records in all leaves below this node.
     pub records: u64,
-    /// No leaf below this node has changed in a later generation. So a checkpoint can pass over a cold part of a table.
-    pub changed: u32,
+    /// An upper bound on the generations of the leaves below this node. It lets a checkpoint skip clean subtrees.
+    pub max_generation: u32,
 }
 
 #[derive(Clone, Default)]
@@ -53,27 +53,28 @@ struct Separators {
     bytes: Vec<u8>,
     ends: Vec<u32>,
     /// Length of the prefix that all separators share.
-    shared: usize,
+    prefix_len: usize,
     heads: Vec<u64>,
-    /// Every eighth head: a search reads these, then eight heads, which are three cache lines.
+    /// Every eighth head. A search reads the sample and then eight heads, three cache lines in total.
     sample: Vec<u64>,
 }
 
-/// A search of a node that is half done.
+/// The state of a search between `begin_find` and `finish_find`.
 #[derive(Clone, Copy)]
-pub(super) enum Narrowed {
+pub(super) enum PartialSearch {
     /// The child is known already.
     Child(usize),
-    /// The key's head is among the `LINE` heads from `start` on.
+    /// The key's head is among the `HEADS_PER_LINE` heads from `start` on.
     Line { head: u64, start: usize },
 }
 
-fn head_of(tail: &[u8]) -> u64 {
-    if let Some(eight) = tail.first_chunk::<8>() {
-        return u64::from_be_bytes(*eight);
+/// The first eight bytes of `tail`, zero-padded. They are read big-endian, so that integer order agrees with key order.
+fn key_head(tail: &[u8]) -> u64 {
+    if let Some(bytes) = tail.first_chunk::<8>() {
+        return u64::from_be_bytes(*bytes);
     }
     // Avoids a padded copy: reading a word that was just written byte by byte stalls the processor.
-    (0..).zip(tail).fold(0, |head, (at, &byte)| head | u64::from(byte) << (56 - 8 * at))
+    (0..).zip(tail).fold(0, |head, (index, &byte)| head | u64::from(byte) << (56 - 8 * index))
 }
 
 impl Separators {
@@ -81,101 +82,101 @@ impl Separators {
         self.ends.len()
     }
 
-    fn start(&self, at: usize) -> usize {
-        if at == 0 { 0 } else { self.ends[at - 1] as usize }
+    fn start(&self, index: usize) -> usize {
+        if index == 0 { 0 } else { self.ends[index - 1] as usize }
     }
 
-    fn at(&self, at: usize) -> &[u8] {
-        &self.bytes[self.start(at)..self.ends[at] as usize]
+    fn get(&self, index: usize) -> &[u8] {
+        &self.bytes[self.start(index)..self.ends[index] as usize]
     }
 
     /// The number of separators that are not greater than `key`, which is the index of the child to search.
     #[inline]
     fn find(&self, key: &[u8]) -> usize {
-        self.finish(self.narrow(key), key)
+        self.finish_find(self.begin_find(key), key)
     }
 
     /// The first half of `find`, which reads only the shared prefix and the sample.
     #[inline]
-    fn narrow(&self, key: &[u8]) -> Narrowed {
+    fn begin_find(&self, key: &[u8]) -> PartialSearch {
         if self.ends.is_empty() {
-            return Narrowed::Child(0);
+            return PartialSearch::Child(0);
         }
-        let shared = &self.bytes[..self.shared];
-        let Some(tail) = key.strip_prefix(shared) else {
-            return Narrowed::Child(if key < shared { 0 } else { self.len() });
+        let prefix = &self.bytes[..self.prefix_len];
+        let Some(tail) = key.strip_prefix(prefix) else {
+            return PartialSearch::Child(if key < prefix { 0 } else { self.len() });
         };
-        let head = head_of(tail);
-        // Not a binary search: this way all cache lines are fetched at once.
+        let head = key_head(tail);
+        // Unlike a binary search, a linear scan fetches all cache lines in parallel.
         let line = self.sample.iter().map(|&h| usize::from(h < head)).sum::<usize>();
-        Narrowed::Line { head, start: line.saturating_sub(1) * LINE }
+        PartialSearch::Line { head, start: line.saturating_sub(1) * HEADS_PER_LINE }
     }
 
     /// The second half of `find`.
     #[inline]
-    fn finish(&self, narrowed: Narrowed, key: &[u8]) -> usize {
-        let (head, start) = match narrowed {
-            Narrowed::Child(at) => return at,
-            Narrowed::Line { head, start } => (head, start),
+    fn finish_find(&self, partial: PartialSearch, key: &[u8]) -> usize {
+        let (head, start) = match partial {
+            PartialSearch::Child(index) => return index,
+            PartialSearch::Line { head, start } => (head, start),
         };
-        let rest = &self.heads[start..self.heads.len().min(start + LINE)];
-        let mut at = start + rest.iter().map(|&h| usize::from(h < head)).sum::<usize>();
-        if self.heads.get(at) != Some(&head) {
-            return at;
+        let rest = &self.heads[start..self.heads.len().min(start + HEADS_PER_LINE)];
+        let mut index = start + rest.iter().map(|&h| usize::from(h < head)).sum::<usize>();
+        if self.heads.get(index) != Some(&head) {
+            return index;
         }
-        let mut alike = self.heads[at..].partition_point(|&h| h == head);
-        while alike > 0 {
-            let half = alike / 2;
-            if self.at(at + half) <= key {
-                at += half + 1;
-                alike -= half + 1;
+        let mut equal_heads = self.heads[index..].partition_point(|&h| h == head);
+        while equal_heads > 0 {
+            let half = equal_heads / 2;
+            if self.get(index + half) <= key {
+                index += half + 1;
+                equal_heads -= half + 1;
             } else {
-                alike = half;
+                equal_heads = half;
             }
         }
-        at
+        index
     }
 
-    fn insert(&mut self, at: usize, separator: &[u8]) {
-        let start = self.start(at);
+    fn insert(&mut self, index: usize, separator: &[u8]) {
+        let start = self.start(index);
         self.bytes.splice(start..start, separator.iter().copied());
-        self.ends.insert(at, start as u32);
-        self.ends[at..].iter_mut().for_each(|end| *end += separator.len() as u32);
-        if self.len() > 1 && separator.starts_with(&self.at(usize::from(at == 0))[..self.shared]) {
-            self.heads.insert(at, head_of(&separator[self.shared..]));
-            self.take_sample();
+        self.ends.insert(index, start as u32);
+        self.ends[index..].iter_mut().for_each(|end| *end += separator.len() as u32);
+        if self.len() > 1 && separator.starts_with(&self.get(usize::from(index == 0))[..self.prefix_len]) {
+            self.heads.insert(index, key_head(&separator[self.prefix_len..]));
+            self.rebuild_sample();
         } else {
-            self.respell();
+            self.rebuild_heads();
         }
     }
 
-    fn remove(&mut self, at: usize) {
-        let (start, end) = (self.start(at), self.ends[at] as usize);
+    fn remove(&mut self, index: usize) {
+        let (start, end) = (self.start(index), self.ends[index] as usize);
         self.bytes.drain(start..end);
-        self.ends.remove(at);
-        self.ends[at..].iter_mut().for_each(|e| *e -= (end - start) as u32);
-        self.heads.remove(at);
+        self.ends.remove(index);
+        self.ends[index..].iter_mut().for_each(|e| *e -= (end - start) as u32);
+        self.heads.remove(index);
         if self.ends.is_empty() {
-            self.shared = 0;
+            self.prefix_len = 0;
         }
-        self.take_sample();
+        self.rebuild_sample();
     }
 
-    fn take_sample(&mut self) {
+    fn rebuild_sample(&mut self) {
         self.sample.clear();
-        self.sample.extend(self.heads.iter().step_by(LINE));
+        self.sample.extend(self.heads.iter().step_by(HEADS_PER_LINE));
     }
 
-    /// Moves the separators from `at` on to the returned value.
-    fn split_off(&mut self, at: usize) -> Separators {
+    /// Removes and returns the separators from `index` on.
+    fn split_off(&mut self, index: usize) -> Separators {
         let mut right = Separators::default();
-        for i in at..self.len() {
-            right.push(self.at(i));
+        for i in index..self.len() {
+            right.push(self.get(i));
         }
-        right.respell();
-        self.bytes.truncate(self.start(at));
-        self.ends.truncate(at);
-        self.respell();
+        right.rebuild_heads();
+        self.bytes.truncate(self.start(index));
+        self.ends.truncate(index);
+        self.rebuild_heads();
         self.shrink();
         right
     }
@@ -192,26 +193,26 @@ impl Separators {
     }
 
     /// Recomputes the shared prefix and the heads.
-    fn respell(&mut self) {
+    fn rebuild_heads(&mut self) {
         self.heads.clear();
-        self.shared = 0;
+        self.prefix_len = 0;
         self.sample.clear();
         let Some(last) = self.len().checked_sub(1) else { return };
-        let same = |(a, b): &(&u8, &u8)| a == b;
-        let shared = self.at(0).iter().zip(self.at(last)).take_while(same).count();
-        self.shared = shared;
-        for at in 0..=last {
-            let head = head_of(&self.at(at)[shared..]);
+        let is_equal = |(a, b): &(&u8, &u8)| a == b;
+        let prefix_len = self.get(0).iter().zip(self.get(last)).take_while(is_equal).count();
+        self.prefix_len = prefix_len;
+        for index in 0..=last {
+            let head = key_head(&self.get(index)[prefix_len..]);
             self.heads.push(head);
         }
-        self.take_sample();
+        self.rebuild_sample();
     }
 }
 
 impl Children {
     pub fn len(&self) -> usize {
         match self {
-            Children::Leaves(pages) => pages.len(),
+            Children::Leaves(leaves) => leaves.len(),
             Children::Inners(inners) => inners.len(),
         }
     }
@@ -219,89 +220,91 @@ impl Children {
     /// Records in the first `upto` children.
     pub fn records(&self, upto: usize) -> u64 {
         match self {
-            Children::Leaves(pages) => pages[..upto].iter().map(|leaf| leaf.records() as u64).sum(),
+            Children::Leaves(leaves) => leaves[..upto].iter().map(|leaf| leaf.records() as u64).sum(),
             Children::Inners(inners) => inners[..upto].iter().map(|inner| inner.records).sum(),
         }
     }
 
-    fn split_off(&mut self, at: usize) -> Children {
+    fn split_off(&mut self, index: usize) -> Children {
         match self {
-            Children::Leaves(pages) => {
-                let right = pages.split_off(at);
-                pages.shrink_to_fit();
+            Children::Leaves(leaves) => {
+                let right = leaves.split_off(index);
+                leaves.shrink_to_fit();
                 Children::Leaves(right)
             }
-            Children::Inners(inners) => Children::Inners(inners.split_off(at)),
+            Children::Inners(inners) => Children::Inners(inners.split_off(index)),
         }
     }
 }
 
 impl Inner {
-    /// `nodes` in key order, each with the separator before it; that of the first is ignored.
+    /// Builds a node from (separator, child) pairs in key order. The first separator is ignored.
     pub fn new(nodes: Vec<(Vec<u8>, Node)>) -> Inner {
         let mut separators = Separators::default();
-        let (mut pages, mut inners) = (Vec::new(), Vec::new());
-        for (at, (separator, node)) in nodes.into_iter().enumerate() {
-            if at > 0 {
+        let (mut leaves, mut inners) = (Vec::new(), Vec::new());
+        for (index, (separator, node)) in nodes.into_iter().enumerate() {
+            if index > 0 {
                 separators.push(&separator);
             }
             match node {
-                Node::Leaf(page) => pages.push(page),
+                Node::Leaf(page) => leaves.push(page),
                 Node::Inner(inner) => inners.push(inner),
             }
         }
-        separators.respell();
-        assert!(pages.is_empty() || inners.is_empty(), "all leaves have the same depth");
-        let leaves = pages.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
-        let changed = leaves.chain(inners.iter().map(|inner| inner.changed)).fold(FIRST, u32::max);
-        let children = if inners.is_empty() { Children::Leaves(pages) } else { Children::Inners(inners) };
+        separators.rebuild_heads();
+        assert!(leaves.is_empty() || inners.is_empty(), "all leaves have the same depth");
+        let generations = leaves.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
+        let max_generation = generations
+            .chain(inners.iter().map(|inner| inner.max_generation))
+            .fold(FIRST_GENERATION, u32::max);
+        let children = if inners.is_empty() { Children::Leaves(leaves) } else { Children::Inners(inners) };
         let records = children.records(children.len());
-        Inner { separators, children, records, changed }
+        Inner { separators, children, records, max_generation }
     }
 
-    /// The child that contains `key`, if any does.
+    /// The index of the child whose range covers `key`.
     #[inline]
     pub fn find(&self, key: &[u8]) -> usize {
         self.separators.find(key)
     }
 
-    /// Prefetches what `narrow` reads.
+    /// Prefetches what `begin_find` reads.
     #[inline]
-    pub fn fetch_sample(&self) {
+    pub fn prefetch_sample(&self) {
         let Separators { bytes, sample, .. } = &self.separators;
-        fetch(bytes.as_ptr());
-        fetch_lines(sample.as_ptr().cast(), 3);
+        prefetch_line(bytes.as_ptr());
+        prefetch_lines(sample.as_ptr().cast(), 3);
     }
 
-    /// The first half of `find`. It prefetches what `finish` reads.
+    /// The first half of `find`. It prefetches what `finish_find` reads.
     #[inline]
-    pub fn narrow(&self, key: &[u8]) -> Narrowed {
-        let narrowed = self.separators.narrow(key);
-        if let Narrowed::Line { start, .. } = narrowed {
-            fetch_lines(self.separators.heads.as_ptr().wrapping_add(start).cast(), 2);
+    pub fn begin_find(&self, key: &[u8]) -> PartialSearch {
+        let partial = self.separators.begin_find(key);
+        if let PartialSearch::Line { start, .. } = partial {
+            prefetch_lines(self.separators.heads.as_ptr().wrapping_add(start).cast(), 2);
         }
-        narrowed
+        partial
     }
 
     /// The second half of `find`. It prefetches the node's entry for the child.
     #[inline]
-    pub fn finish(&self, narrowed: Narrowed, key: &[u8]) -> usize {
-        let at = self.separators.finish(narrowed, key);
+    pub fn finish_find(&self, partial: PartialSearch, key: &[u8]) -> usize {
+        let index = self.separators.finish_find(partial, key);
         match &self.children {
             Children::Leaves(leaves) => {
-                let leaf = leaves.as_ptr().wrapping_add(at).cast::<u8>();
-                fetch(leaf);
-                fetch(leaf.wrapping_add(size_of::<Leaf>() - 1)); // It may span two cache lines.
+                let leaf = leaves.as_ptr().wrapping_add(index).cast::<u8>();
+                prefetch_line(leaf);
+                prefetch_line(leaf.wrapping_add(size_of::<Leaf>() - 1)); // The entry may span two cache lines.
             }
-            Children::Inners(inners) => fetch(inners.as_ptr().wrapping_add(at).cast()),
+            Children::Inners(inners) => prefetch_line(inners.as_ptr().wrapping_add(index).cast()),
         }
-        at
+        index
     }
 
     /// A node without children, for `push`.
-    pub fn of_leaves(capacity: usize) -> Inner {
+    pub fn with_leaf_capacity(capacity: usize) -> Inner {
         let children = Children::Leaves(Vec::with_capacity(capacity));
-        Inner { separators: Separators::default(), children, records: 0, changed: FIRST }
+        Inner { separators: Separators::default(), children, records: 0, max_generation: FIRST_GENERATION }
     }
 
     /// Appends a leaf. The separator of the first one is ignored. Call `seal` after the last one.
@@ -317,148 +320,154 @@ impl Inner {
     }
 
     pub fn seal(mut self) -> Node {
-        self.separators.respell();
+        self.separators.rebuild_heads();
         self.separators.shrink();
         Node::Inner(Arc::new(self))
     }
 
     /// The separator after a child; `None` for the last one.
-    pub fn upper(&self, child: usize) -> Option<&[u8]> {
-        (child < self.separators.len()).then(|| self.separators.at(child))
+    pub fn upper_bound(&self, child: usize) -> Option<&[u8]> {
+        (child < self.separators.len()).then(|| self.separators.get(child))
     }
 
-    /// Returns the node for changes: a copy, if a frozen view shares it. Copying touches the reference count of every
-    /// child, each in a different cache line.
-    fn own<'a>(self: &'a mut Arc<Self>, tray: &mut Tray) -> &'a mut Inner {
+    /// Returns the node for writing, copying it first if a view shares it. Copying touches the reference count of every child,
+    /// each in a different cache line.
+    fn make_mut<'a>(self: &'a mut Arc<Self>, pool: &mut PagePool) -> &'a mut Inner {
         if Arc::strong_count(self) > 1 {
-            tray.copied += (self.children.len() / COUNTS_PER_PAGE) as u64;
+            pool.copied_pages += (self.children.len() / REFCOUNTS_PER_PAGE) as u64;
             // Each child has a key, too.
-            tray.superseded += (self.children.len() * 2 * size_of::<Leaf>()) as u64;
+            pool.superseded_bytes += (self.children.len() * 2 * size_of::<Leaf>()) as u64;
         }
         let inner = Arc::make_mut(self);
-        inner.changed = tray.changes.generation;
+        inner.max_generation = pool.changes.generation;
         inner
     }
 
-    /// Writes a record into the leaf that `way` leads to.
-    pub fn put(self: &mut Arc<Self>, mut way: Way, put: &mut Put<'_>) -> Vec<(Vec<u8>, Arc<Inner>)> {
-        let inner = self.own(put.tray);
-        let at = way.step();
+    /// Writes a record into the leaf at `path`. If this node splits, returns the new sibling with its separator.
+    pub fn put(self: &mut Arc<Self>, mut path: TreePath, put: &mut Put<'_>) -> Vec<(Vec<u8>, Arc<Inner>)> {
+        let inner = self.make_mut(put.pool);
+        let index = path.next_child();
         match &mut inner.children {
-            Children::Leaves(pages) => {
-                let page = put.tray.touch(&mut pages[at], way.place == Err(0));
-                let split = page::put(page, way.place, put);
+            Children::Leaves(leaves) => {
+                let page = put.pool.mark_dirty(&mut leaves[index], path.slot == Err(0));
+                let split = page::put(page, path.slot, put);
                 inner.records += u64::from(put.replaced.is_none());
                 if split.is_empty() {
                     return Vec::new();
                 }
                 for (i, (separator, page)) in split.into_iter().enumerate() {
-                    if pages.len() == pages.capacity() {
-                        pages.reserve_exact(GROWTH);
+                    if leaves.len() == leaves.capacity() {
+                        leaves.reserve_exact(GROWTH_STEP);
                     }
-                    pages.insert(at + 1 + i, put.tray.changes.adopt(page));
-                    inner.separators.insert(at + i, &separator);
+                    leaves.insert(index + 1 + i, put.pool.changes.new_leaf(page));
+                    inner.separators.insert(index + i, &separator);
                 }
             }
             Children::Inners(inners) => {
-                let split = inners[at].put(way, put);
+                let split = inners[index].put(path, put);
                 inner.records += u64::from(put.replaced.is_none());
                 if split.is_empty() {
                     return Vec::new();
                 }
-                for (i, (separator, new)) in split.into_iter().enumerate() {
-                    inners.insert(at + 1 + i, new);
-                    inner.separators.insert(at + i, &separator);
+                for (i, (separator, sibling)) in split.into_iter().enumerate() {
+                    inners.insert(index + 1 + i, sibling);
+                    inner.separators.insert(index + i, &separator);
                 }
             }
         }
-        inner.halve(at)
+        inner.split_if_full(index)
     }
 
-    /// Splits a node with too many children. `grown` is the child that was split last.
-    fn halve(&mut self, grown: usize) -> Vec<(Vec<u8>, Arc<Inner>)> {
+    /// Splits a node with too many children. `split_child` is the child that was split last.
+    fn split_if_full(&mut self, split_child: usize) -> Vec<(Vec<u8>, Arc<Inner>)> {
         let len = self.children.len();
         if len <= FANOUT {
             return Vec::new();
         }
         // If keys are inserted in ascending order, leave the left node full.
-        let cut = if grown + 4 >= len { len - 4 } else { len / 2 };
-        let children = self.children.split_off(cut);
+        let split_index = if split_child + 4 >= len { len - 4 } else { len / 2 };
+        let children = self.children.split_off(split_index);
         let records = children.records(children.len());
         self.records -= records;
-        let right =
-            Inner { separators: self.separators.split_off(cut), children, records, changed: self.changed };
-        let separator = self.separators.at(cut - 1).to_vec();
-        self.separators.remove(cut - 1);
+        let right = Inner {
+            separators: self.separators.split_off(split_index),
+            children,
+            records,
+            max_generation: self.max_generation,
+        };
+        let separator = self.separators.get(split_index - 1).to_vec();
+        self.separators.remove(split_index - 1);
         vec![(separator, Arc::new(right))]
     }
 
     /// Removes a record that is known to exist.
-    pub fn remove(self: &mut Arc<Self>, key: &[u8], tray: &mut Tray) {
-        let inner = self.own(tray);
+    pub fn remove(self: &mut Arc<Self>, key: &[u8], pool: &mut PagePool) {
+        let inner = self.make_mut(pool);
         inner.records -= 1;
-        let at = inner.find(key);
+        let index = inner.find(key);
         match &mut inner.children {
-            Children::Leaves(pages) => {
-                let place = View(tray.paging.page(&pages[at])).find(key).expect("looked up before");
-                let page = tray.touch(&mut pages[at], place == 0);
-                page::remove(page, place, tray);
-                if View(page).count() == 0 {
-                    inner.drop_child(at);
-                } else if View(page).live() < PAGE_LOW {
-                    inner.merge_near(at, tray);
+            Children::Leaves(leaves) => {
+                let slot = PageView(pool.paging.page(&leaves[index])).find(key).expect("looked up before");
+                let page = pool.mark_dirty(&mut leaves[index], slot == 0);
+                page::remove(page, slot, pool);
+                if PageView(page).count() == 0 {
+                    inner.drop_child(index);
+                } else if PageView(page).live_bytes() < PAGE_MERGE_THRESHOLD {
+                    inner.merge_with_sibling(index, pool);
                 }
             }
             Children::Inners(inners) => {
-                inners[at].remove(key, tray);
-                let left = inners[at].children.len();
-                if left == 0 {
-                    inner.drop_child(at);
-                } else if left < LOW {
-                    inner.merge_near(at, tray);
+                inners[index].remove(key, pool);
+                let remaining = inners[index].children.len();
+                if remaining == 0 {
+                    inner.drop_child(index);
+                } else if remaining < MERGE_THRESHOLD {
+                    inner.merge_with_sibling(index, pool);
                 }
             }
         }
     }
 
-    fn drop_child(&mut self, at: usize) {
+    fn drop_child(&mut self, index: usize) {
         match &mut self.children {
-            Children::Leaves(pages) => drop(pages.remove(at)),
-            Children::Inners(inners) => drop(inners.remove(at)),
+            Children::Leaves(leaves) => drop(leaves.remove(index)),
+            Children::Inners(inners) => drop(inners.remove(index)),
         }
         if self.separators.len() > 0 {
-            self.separators.remove(at.saturating_sub(1));
+            self.separators.remove(index.saturating_sub(1));
         }
     }
 
-    /// Merges a child that has become small with a neighbour that has room.
-    fn merge_near(&mut self, at: usize, tray: &mut Tray) {
-        for right in [at + 1, at] {
+    /// Merges an underfull child with a sibling, if their contents fit together.
+    fn merge_with_sibling(&mut self, index: usize, pool: &mut PagePool) {
+        for right in [index + 1, index] {
             if right == 0 || right == self.children.len() {
                 continue;
             }
             let left = right - 1;
             match &mut self.children {
-                Children::Leaves(pages) => {
-                    // A neighbour that is away is not worth a read.
-                    let (Some(one), Some(other)) = (pages[left].here(), pages[right].here()) else {
+                Children::Leaves(leaves) => {
+                    // A merge does not justify reading an evicted sibling.
+                    let (Some(left_page), Some(right_page)) =
+                        (leaves[left].resident_page(), leaves[right].resident_page())
+                    else {
                         continue;
                     };
-                    if View(one).live() + View(other).live() > PAGE_MAX / 2 {
+                    if PageView(left_page).live_bytes() + PageView(right_page).live_bytes() > PAGE_MAX / 2 {
                         continue;
                     }
-                    let Some(page) = page::merge(one, other, tray) else { continue };
-                    *tray.touch(&mut pages[left], false) = page;
-                    tray.touch(&mut pages[right], true);
-                    pages.remove(right);
+                    let Some(page) = page::merge(left_page, right_page, pool) else { continue };
+                    *pool.mark_dirty(&mut leaves[left], false) = page;
+                    pool.mark_dirty(&mut leaves[right], true);
+                    leaves.remove(right);
                 }
                 Children::Inners(inners) => {
-                    if inners[left].children.len() + inners[right].children.len() > MERGED {
+                    if inners[left].children.len() + inners[right].children.len() > MERGED_MAX {
                         continue;
                     }
-                    let taken = inners.remove(right);
-                    let separator = self.separators.at(left).to_vec();
-                    Arc::make_mut(&mut inners[left]).join(&separator, Arc::unwrap_or_clone(taken));
+                    let right_node = inners.remove(right);
+                    let separator = self.separators.get(left).to_vec();
+                    Arc::make_mut(&mut inners[left]).append(&separator, Arc::unwrap_or_clone(right_node));
                 }
             }
             self.separators.remove(left);
@@ -467,16 +476,17 @@ impl Inner {
     }
 
     /// Appends all children of `right`.
-    fn join(&mut self, separator: &[u8], right: Inner) {
+    fn append(&mut self, separator: &[u8], right: Inner) {
         self.separators.push(separator);
-        for at in 0..right.separators.len() {
-            self.separators.push(right.separators.at(at));
+        for index in 0..right.separators.len() {
+            self.separators.push(right.separators.get(index));
         }
-        self.separators.respell();
-        (self.records, self.changed) = (self.records + right.records, self.changed.max(right.changed));
+        self.separators.rebuild_heads();
+        (self.records, self.max_generation) =
+            (self.records + right.records, self.max_generation.max(right.max_generation));
         match (&mut self.children, right.children) {
-            (Children::Leaves(pages), Children::Leaves(more)) => pages.extend(more),
-            (Children::Inners(inners), Children::Inners(more)) => inners.extend(more),
+            (Children::Leaves(leaves), Children::Leaves(right_children)) => leaves.extend(right_children),
+            (Children::Inners(inners), Children::Inners(right_children)) => inners.extend(right_children),
             _ => unreachable!("all leaves have the same depth"),
         }
     }

@@ -1,4 +1,4 @@
-//! The checked key that every write to a table needs.
+//! The length-checked key type that every write to a table requires.
 
 use super::{KEY_MAX, STORED_KEY_MAX};
 
@@ -16,8 +16,8 @@ impl<'a> TableKey<'a> {
         if key.len() > KEY_MAX { Err(KeyTooLong(key.len())) } else { Ok(TableKey(key)) }
     }
 
-    /// A key of a checkpoint's index: two bytes that name a table, and a key of that table.
-    pub(crate) fn in_index(key: &'a [u8]) -> TableKey<'a> {
+    /// Wraps a key of the checkpoint index, which is a two-byte table id followed by a key of that table.
+    pub(crate) fn for_index(key: &'a [u8]) -> TableKey<'a> {
         assert!(key.len() <= STORED_KEY_MAX, "a table holds a key of {} bytes", key.len());
         TableKey(key)
     }

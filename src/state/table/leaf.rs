@@ -1,98 +1,103 @@
-//! A leaf as its parent holds it: a page in memory, or the place of that page in a checkpoint.
+//! A parent's reference to a leaf, which is either a page in memory or a location in a checkpoint.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::changes::FIRST;
-use super::page::{self, Page, View};
-use crate::checkpoint::{Home, PartId};
+use super::changes::FIRST_GENERATION;
+use super::page::{self, Page, PageView};
+use crate::checkpoint::{Location, PartId};
 
 #[derive(Clone)]
 pub(super) enum Leaf {
-    Here(Resident),
-    Away(Away),
+    Resident(ResidentLeaf),
+    Evicted(LeafRef),
 }
 
-// A large state has tens of millions of them.
+// `Leaf` must stay small, because a large state has tens of millions of leaves.
 const _: () = assert!(size_of::<Leaf>() <= 32);
 
 /// A leaf in memory.
-pub(super) struct Resident {
+pub(super) struct ResidentLeaf {
     pub page: Page,
     /// The generation in which the leaf was last changed.
     pub generation: u32,
-    /// The generation in which it was created, or has last lost its first key.
-    pub renamed: u32,
-    /// A command or query has named it since eviction last passed it.
+    /// The generation in which the leaf was created or its first key last changed.
+    pub first_key_generation: u32,
+    /// The CLOCK reference bit. Set if a command or query used the leaf since the last eviction pass.
     pub is_used: AtomicBool,
 }
 
-/// A leaf that is on disk only. It has not changed since the newest checkpoint.
+/// The location and record count of a leaf in a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Away {
-    pub home: Home,
+pub struct LeafRef {
+    pub location: Location,
     pub records: u32,
 }
 
 /// A leaf that has to be read, and its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct LeafRequest {
     pub id: PartId,
-    pub away: Away,
+    pub leaf_ref: LeafRef,
 }
 
 /// Leaves that a command or query will need, and that are not in memory.
-pub type Wants = Vec<Want>;
+pub type PrefetchSet = Vec<LeafRequest>;
 
-impl Want {
+impl LeafRequest {
     /// The leaf's position in the stream, which identifies it.
-    pub fn at(&self) -> u64 {
-        self.away.home.at
+    pub fn offset(&self) -> u64 {
+        self.leaf_ref.location.offset
     }
 }
 
-impl Clone for Resident {
-    fn clone(&self) -> Resident {
+impl Clone for ResidentLeaf {
+    fn clone(&self) -> ResidentLeaf {
         let is_used = self.is_used.load(Ordering::Relaxed).into();
-        Resident { page: self.page.clone(), is_used, ..*self }
+        ResidentLeaf { page: self.page.clone(), is_used, ..*self }
     }
 }
 
 impl Leaf {
     pub fn new(page: Page, generation: u32) -> Leaf {
-        Leaf::Here(Resident { page, generation, renamed: generation, is_used: true.into() })
+        Leaf::Resident(ResidentLeaf {
+            page,
+            generation,
+            first_key_generation: generation,
+            is_used: true.into(),
+        })
     }
 
     pub fn empty() -> Leaf {
-        Leaf::new(page::empty(), FIRST)
+        Leaf::new(page::empty(), FIRST_GENERATION)
     }
 
     #[inline]
-    pub fn resident(&self) -> Option<&Resident> {
+    pub fn resident(&self) -> Option<&ResidentLeaf> {
         match self {
-            Leaf::Here(resident) => Some(resident),
-            Leaf::Away(_) => None,
+            Leaf::Resident(resident) => Some(resident),
+            Leaf::Evicted(_) => None,
         }
     }
 
-    /// The page, unless it is away.
+    /// The page, or `None` if the leaf is evicted.
     #[inline]
-    pub fn here(&self) -> Option<&Page> {
+    pub fn resident_page(&self) -> Option<&Page> {
         self.resident().map(|resident| &resident.page)
     }
 
     /// The approximate size of the page, without a read.
     pub fn bytes(&self) -> usize {
         match self {
-            Leaf::Here(resident) => resident.page.len(),
-            Leaf::Away(away) => away.home.len as usize,
+            Leaf::Resident(resident) => resident.page.len(),
+            Leaf::Evicted(leaf_ref) => leaf_ref.location.len as usize,
         }
     }
 
     /// The number of records, without a read.
     pub fn records(&self) -> usize {
         match self {
-            Leaf::Here(resident) => View(&resident.page).count(),
-            Leaf::Away(away) => away.records as usize,
+            Leaf::Resident(resident) => PageView(&resident.page).count(),
+            Leaf::Evicted(leaf_ref) => leaf_ref.records as usize,
         }
     }
 }

@@ -1,11 +1,10 @@
 //! The ordered table that all realms use: byte keys to byte values, in reference-counted pages.
 //!
-//! A B+tree whose nodes the live table and its frozen views share until the next write: `freeze` copies one
-//! pointer, and the first write to a page afterwards copies that page. Pages are only as large as their content
-//! (up to 4 KiB), so that tables filled in random order waste as little memory as those filled in key order.
+//! The table is a copy-on-write B+tree. `freeze` copies one pointer, and the next write to a shared page copies that page. Pages
+//! are only as large as their content (up to 4 KiB), so random insertion wastes no more memory than sequential insertion.
 //!
-//! Every table maintains the sum of the 128-bit hashes of its records. The sum does not depend on the order of
-//! the writes: equal content has an equal digest.
+//! A table's *digest* is the sum of the 128-bit hashes of its records. It is independent of the order of writes, so equal content
+//! has an equal digest.
 //!
 //! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk only (`paging`).
 //!
@@ -13,90 +12,91 @@
 
 mod changes;
 mod cursor;
-mod foresee;
 mod frozen;
 mod image;
 mod inner;
 mod key;
 mod leaf;
+mod leaf_requests;
 mod load;
 mod page;
+mod page_pool;
 mod paging;
+mod prefetch;
 #[cfg(test)]
 mod tests;
-mod tray;
-mod wants;
 
 use std::ops::Bound;
 use std::sync::Arc;
 
-pub use changes::Changed;
-pub(crate) use changes::{FIRST, Keys};
+pub use changes::DirtyStats;
+pub(crate) use changes::{FIRST_GENERATION, KeyList};
 pub use cursor::{Ascend, Descend};
-use foresee::Ahead;
-pub(crate) use foresee::{fetch, fetch_lines};
-pub use frozen::Frozen;
-pub(crate) use image::{Image, Unpacker};
+pub use frozen::FrozenTable;
+pub(crate) use image::{LeafDecoder, LeafImage};
 use inner::{Children, Inner, Node};
 pub use key::{KeyTooLong, TableKey};
 use leaf::Leaf;
-pub use leaf::{Away, Want, Wants};
-pub(crate) use load::Skeleton;
+pub use leaf::{LeafRef, LeafRequest, PrefetchSet};
+pub use leaf_requests::{LeafPrefetcher, ScanRange};
+pub(crate) use load::InnerNodeBuilder;
 pub use load::{Builder, OutOfOrder};
 pub use page::Key;
-use page::{Put, View};
-pub(crate) use paging::Claim;
-use quorate_base::sum::{hash64, hash128_seeded};
-use tray::Tray;
-pub use wants::{Prefetch, Span};
+use page::{PageView, Put};
+use page_pool::PagePool;
+pub(crate) use paging::SavedLeaf;
+use prefetch::PathCache;
+pub(crate) use prefetch::{prefetch_line, prefetch_lines};
+use quorate_base::checksum::{hash64, hash128_seeded};
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
-/// The index of a checkpoint is a table, too. Its keys have two more bytes, which name the table.
+/// The checkpoint index is also a table, and it prefixes each key with a two-byte table id.
 const STORED_KEY_MAX: usize = KEY_MAX + 2;
-/// The maximum number of levels of the tree: with 32 children per node, that is more records than memory can hold.
-const DEPTH: usize = 12;
+/// The maximum depth of the tree. Even with 32 children per node, such a tree has more records than memory can hold.
+const DEPTH_MAX: usize = 12;
 
-/// The maximum number of keys for `Table::foresee`: with more, prefetched data would be evicted before it is used.
-pub const KEYS_AHEAD: usize = 16;
+/// The maximum number of keys for `Table::prefetch_paths`. With more keys, prefetched data would leave the CPU cache before its
+/// use.
+pub const PREFETCH_KEYS_MAX: usize = 16;
 
 pub struct Table {
     root: Node,
     count: u64,
     bytes: u64,
     digest: u128,
-    tray: Tray,
-    /// The paths found by the last `foresee`.
-    ahead: Option<Box<Ahead>>,
-    notes: Option<Box<Table>>,
+    pool: PagePool,
+    /// The paths found by the last `prefetch_paths`.
+    path_cache: Option<Box<PathCache>>,
+    summaries: Option<Box<Table>>,
 }
 
 /// A record's contribution to the digest.
-fn content(key_sum: u64, value: &[u8]) -> u128 {
-    hash128_seeded(value, key_sum)
+fn record_hash(key_hash: u64, value: &[u8]) -> u128 {
+    hash128_seeded(value, key_hash)
 }
 
-/// The path to a key's leaf (the child to take at each level), and the key's place in the leaf.
+/// The path to a key, as the child index at each level and the slot in the leaf. `Err` holds the slot at which to insert the key.
 #[derive(Clone, Copy)]
-struct Way {
-    children: [u16; DEPTH],
+struct TreePath {
+    children: [u16; DEPTH_MAX],
     level: u8,
-    place: Result<usize, usize>,
+    slot: Result<usize, usize>,
 }
 
-impl Default for Way {
-    fn default() -> Way {
-        Way { children: [0; DEPTH], level: 0, place: Err(0) }
+impl Default for TreePath {
+    fn default() -> TreePath {
+        TreePath { children: [0; DEPTH_MAX], level: 0, slot: Err(0) }
     }
 }
 
-impl Way {
-    fn note(&mut self, child: usize) {
+impl TreePath {
+    fn push(&mut self, child: usize) {
         self.children[usize::from(self.level)] = child as u16;
         self.level += 1;
     }
 
-    fn step(&mut self) -> usize {
+    fn next_child(&mut self) -> usize {
         self.level += 1;
         usize::from(self.children[usize::from(self.level) - 1])
     }
@@ -115,9 +115,9 @@ impl Table {
             count: 0,
             bytes: 0,
             digest: 0,
-            tray: Tray::default(),
-            ahead: None,
-            notes: None,
+            pool: PagePool::default(),
+            path_cache: None,
+            summaries: None,
         }
     }
 
@@ -136,37 +136,37 @@ impl Table {
     }
 
     /// Pages that writes had to copy because a frozen view shared them.
-    pub fn copied(&self) -> u64 {
-        self.tray.copied
+    pub fn copied_pages(&self) -> u64 {
+        self.pool.copied_pages
     }
 
     /// The bytes that were replaced or evicted while any view shared them. Its growth since a view was taken bounds the memory
     /// that this view and all later ones keep alive.
-    pub fn superseded(&self) -> u64 {
-        self.tray.superseded
+    pub fn superseded_bytes(&self) -> u64 {
+        self.pool.superseded_bytes
     }
 
-    /// Equal for tables with equal content.
+    /// A hash of the table's content, independent of the order of writes.
     pub fn digest(&self) -> u128 {
         self.digest
     }
 
     #[inline]
     fn page<'a>(&'a self, leaf: &'a Leaf) -> &'a [u8] {
-        self.tray.paging.page(leaf)
+        self.pool.paging.page(leaf)
     }
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
         let mut node = match &self.root {
-            Node::Leaf(page) => return found(self.page(page), key),
+            Node::Leaf(page) => return get_in_page(self.page(page), key),
             Node::Inner(inner) => inner,
         };
         loop {
-            let at = node.find(key);
+            let index = node.find(key);
             match &node.children {
-                Children::Leaves(pages) => return found(self.page(&pages[at]), key),
-                Children::Inners(inners) => node = &inners[at],
+                Children::Leaves(leaves) => return get_in_page(self.page(&leaves[index]), key),
+                Children::Inners(inners) => node = &inners[index],
             }
         }
     }
@@ -175,37 +175,38 @@ impl Table {
     #[inline]
     pub fn first_from(&self, key: &[u8]) -> Option<(Key<'_>, &[u8])> {
         let mut node = match &self.root {
-            Node::Leaf(page) => return first_in(self.page(page), key),
+            Node::Leaf(page) => return first_in_page(self.page(page), key),
             Node::Inner(inner) => inner,
         };
         loop {
-            let at = node.find(key);
+            let index = node.find(key);
             match &node.children {
                 // If `key` is after the last record of its page, the result is the first record of the next
                 // page, found with an iterator.
-                Children::Leaves(pages) => {
-                    return first_in(self.page(&pages[at]), key)
+                Children::Leaves(leaves) => {
+                    return first_in_page(self.page(&leaves[index]), key)
                         .or_else(|| self.ascend(Bound::Included(key)).next());
                 }
-                Children::Inners(inners) => node = &inners[at],
+                Children::Inners(inners) => node = &inners[index],
             }
         }
     }
 
     /// The number of records with keys less than `key`, without visiting them.
     pub fn rank(&self, key: &[u8]) -> u64 {
-        let below = |leaf: &Leaf| View(self.page(leaf)).find(key).unwrap_or_else(|at| at) as u64;
+        let rank_in_leaf =
+            |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
         let mut node = match &self.root {
-            Node::Leaf(page) => return below(page),
+            Node::Leaf(page) => return rank_in_leaf(page),
             Node::Inner(inner) => inner,
         };
         let mut rank = 0;
         loop {
-            let at = node.find(key);
-            rank += node.children.records(at);
+            let index = node.find(key);
+            rank += node.children.records(index);
             match &node.children {
-                Children::Leaves(pages) => return rank + below(&pages[at]),
-                Children::Inners(inners) => node = &inners[at],
+                Children::Leaves(leaves) => return rank + rank_in_leaf(&leaves[index]),
+                Children::Inners(inners) => node = &inners[index],
             }
         }
     }
@@ -216,36 +217,36 @@ impl Table {
 
     /// The path to `key`, or to where it would be inserted.
     #[inline]
-    fn locate(&self, key: &[u8]) -> Way {
-        let mut way = Way::default();
+    fn locate(&self, key: &[u8]) -> TreePath {
+        let mut path = TreePath::default();
         let (mut node, mut leaf) = match &self.root {
-            Node::Leaf(page) => (None, View(self.page(page))),
-            Node::Inner(inner) => (Some(inner), View(&[])),
+            Node::Leaf(page) => (None, PageView(self.page(page))),
+            Node::Inner(inner) => (Some(inner), PageView(&[])),
         };
         while let Some(inner) = node.take() {
-            let at = inner.find(key);
-            way.note(at);
+            let index = inner.find(key);
+            path.push(index);
             match &inner.children {
-                Children::Leaves(pages) => leaf = View(self.page(&pages[at])),
-                Children::Inners(inners) => node = Some(&inners[at]),
+                Children::Leaves(leaves) => leaf = PageView(self.page(&leaves[index])),
+                Children::Inners(inners) => node = Some(&inners[index]),
             }
         }
-        (way.level, way.place) = (0, leaf.find(key));
-        way
+        (path.level, path.slot) = (0, leaf.find(key));
+        path
     }
 
-    /// The leaf at the end of a path, which may be outdated.
+    /// The leaf that `path` leads to. A stale path may yield a different leaf or `None`.
     #[inline]
-    fn leaf(&self, mut way: Way) -> Option<&Leaf> {
+    fn leaf(&self, mut path: TreePath) -> Option<&Leaf> {
         let mut node = match &self.root {
             Node::Leaf(page) => return Some(page),
             Node::Inner(inner) => inner,
         };
         loop {
-            let at = way.step();
+            let index = path.next_child();
             match &node.children {
-                Children::Leaves(pages) => return pages.get(at),
-                Children::Inners(inners) => node = inners.get(at)?,
+                Children::Leaves(leaves) => return leaves.get(index),
+                Children::Inners(inners) => node = inners.get(index)?,
             }
         }
     }
@@ -253,33 +254,39 @@ impl Table {
     /// Writes a record. Returns true if it replaced one.
     pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
         let TableKey(key) = key.into();
-        let way = self.way_to(key);
-        self.put_at(way, key, value)
+        let path = self.path_to(key);
+        self.put_at(path, key, value)
     }
 
-    /// Writes a record that `make` computes from the one that it replaces, if any, with a single look-up.
-    pub fn put_over(
+    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any, and produces the new one.
+    pub fn put_with(
         &mut self,
         TableKey(key): TableKey<'_>,
         value: &mut Vec<u8>,
-        make: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
+        build: impl FnOnce(Option<&[u8]>, &mut Vec<u8>),
     ) {
-        let way = self.way_to(key);
-        make(way.place.ok().and_then(|at| Some(View(self.page(self.leaf(way)?)).value(at))), value);
-        self.put_at(way, key, value);
+        let path = self.path_to(key);
+        build(
+            path.slot.ok().and_then(|index| Some(PageView(self.page(self.leaf(path)?)).value(index))),
+            value,
+        );
+        self.put_at(path, key, value);
     }
 
-    fn put_at(&mut self, way: Way, key: &[u8], value: &[u8]) -> bool {
-        let key_sum = hash64(key);
-        let mut put = Put { key, value, key_sum, replaced: None, tray: &mut self.tray };
+    fn put_at(&mut self, path: TreePath, key: &[u8], value: &[u8]) -> bool {
+        let key_hash = hash64(key);
+        let mut put = Put { key, value, key_hash, replaced: None, pool: &mut self.pool };
         let split: Vec<(Vec<u8>, Node)> = match &mut self.root {
             Node::Leaf(leaf) => {
-                let split = page::put(put.tray.touch(leaf, way.place == Err(0)), way.place, &mut put);
-                split.into_iter().map(|(s, page)| (s, Node::Leaf(put.tray.changes.adopt(page)))).collect()
+                let split = page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
+                split
+                    .into_iter()
+                    .map(|(separator, page)| (separator, Node::Leaf(put.pool.changes.new_leaf(page))))
+                    .collect()
             }
             Node::Inner(inner) => {
-                let split = inner.put(way, &mut put);
-                split.into_iter().map(|(s, i)| (s, Node::Inner(i))).collect()
+                let split = inner.put(path, &mut put);
+                split.into_iter().map(|(separator, inner)| (separator, Node::Inner(inner))).collect()
             }
         };
         let replaced = put.replaced;
@@ -288,10 +295,10 @@ impl Table {
             let nodes = std::iter::once((Vec::new(), old)).chain(split).collect();
             self.root = Node::Inner(Arc::new(Inner::new(nodes)));
         }
-        self.digest = self.digest.wrapping_add(content(key_sum, value));
+        self.digest = self.digest.wrapping_add(record_hash(key_hash, value));
         match replaced {
-            Some((sum, len)) => {
-                self.digest = self.digest.wrapping_sub(sum);
+            Some((old_hash, len)) => {
+                self.digest = self.digest.wrapping_sub(old_hash);
                 self.bytes = self.bytes + value.len() as u64 - len as u64;
             }
             None => {
@@ -305,29 +312,29 @@ impl Table {
     /// Removes a record. Returns false if there was none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         let Some(value) = self.get(key) else { return false };
-        let (sum, len) = (content(hash64(key), value), key.len() + value.len());
+        let (old_hash, len) = (record_hash(hash64(key), value), key.len() + value.len());
         match &mut self.root {
             Node::Leaf(leaf) => {
-                let at = View(self.tray.paging.page(leaf)).find(key).expect("just seen");
-                page::remove(self.tray.touch(leaf, at == 0), at, &mut self.tray);
+                let index = PageView(self.pool.paging.page(leaf)).find(key).expect("just seen");
+                page::remove(self.pool.mark_dirty(leaf, index == 0), index, &mut self.pool);
             }
             Node::Inner(inner) => {
-                inner.remove(key, &mut self.tray);
-                self.lower();
+                inner.remove(key, &mut self.pool);
+                self.collapse_root();
             }
         }
-        self.digest = self.digest.wrapping_sub(sum);
+        self.digest = self.digest.wrapping_sub(old_hash);
         self.count -= 1;
         self.bytes -= len as u64;
         true
     }
 
     /// Replaces a root that has a single child by that child.
-    fn lower(&mut self) {
+    fn collapse_root(&mut self) {
         loop {
             let Node::Inner(inner) = &self.root else { return };
             self.root = match &inner.children {
-                Children::Leaves(pages) if pages.len() == 1 => Node::Leaf(pages[0].clone()),
+                Children::Leaves(leaves) if leaves.len() == 1 => Node::Leaf(leaves[0].clone()),
                 Children::Inners(inners) if inners.len() == 1 => Node::Inner(inners[0].clone()),
                 children if children.len() == 0 => Node::Leaf(Leaf::empty()),
                 _ => return,
@@ -345,47 +352,47 @@ impl Table {
         Descend::new(self, from)
     }
 
-    /// The records whose keys start with `start`.
-    pub fn prefixed<'a>(&'a self, start: &'a [u8]) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
-        self.ascend(Bound::Included(start)).take_while(move |(key, _)| key.starts_with(start))
+    /// The records whose keys start with `prefix`.
+    pub fn scan_prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
+        self.ascend(Bound::Included(prefix)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// A copy of the current table that can be read in any way. Takes the same time for any size.
+    /// Returns a copy-on-write view that supports random access. Takes constant time.
     pub fn view(&self) -> Table {
         let Table { root, count, bytes, digest, .. } = self;
-        let tray = self.tray.for_view();
+        let pool = self.pool.for_view();
         Table {
             root: root.clone(),
             count: *count,
             bytes: *bytes,
             digest: *digest,
-            tray,
-            ahead: None,
-            notes: None,
+            pool,
+            path_cache: None,
+            summaries: None,
         }
     }
 
-    /// If the table was just opened from a checkpoint: the records that its realm has asked to note (`checkpoint::Note`). The
-    /// realm derives its indexes from them, without reading any leaf.
-    pub fn take_notes(&mut self) -> Option<Table> {
-        self.notes.take().map(|notes| *notes)
+    /// Takes the summaries (see `checkpoint::SummaryFn`) of a table that was just opened from a checkpoint. The realm rebuilds
+    /// its indexes from them without reading any leaf.
+    pub fn take_summaries(&mut self) -> Option<Table> {
+        self.summaries.take().map(|summaries| *summaries)
     }
 
-    /// A frozen view of the current table, to be read once. Takes the same time for any size.
-    pub fn freeze(&self) -> Frozen {
-        Frozen::new(self)
+    /// Returns a frozen view for a single sequential scan. Takes constant time.
+    pub fn freeze(&self) -> FrozenTable {
+        FrozenTable::new(self)
     }
 }
 
 #[inline]
-fn found<'a>(page: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    let view = View(page);
-    view.find(key).ok().map(|at| view.value(at))
+fn get_in_page<'a>(page: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
+    let view = PageView(page);
+    view.find(key).ok().map(|index| view.value(index))
 }
 
 #[inline]
-fn first_in<'a>(page: &'a [u8], key: &[u8]) -> Option<(Key<'a>, &'a [u8])> {
-    let view = View(page);
-    let at = view.find(key).unwrap_or_else(|at| at);
-    (at < view.count()).then(|| (view.key(at), view.value(at)))
+fn first_in_page<'a>(page: &'a [u8], key: &[u8]) -> Option<(Key<'a>, &'a [u8])> {
+    let view = PageView(page);
+    let index = view.find(key).unwrap_or_else(|index| index);
+    (index < view.count()).then(|| (view.key(index), view.value(index)))
 }

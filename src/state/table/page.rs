@@ -1,4 +1,4 @@
-//! A leaf: adjacent records in key order, packed into one allocation.
+//! The slotted page of a leaf, which packs sorted records into one allocation.
 //!
 //! ```text
 //!  0 count u16 | 2 prefix length u16 | 4 heap u32 | 8 dead u32 | 12 zero u32
@@ -7,38 +7,38 @@
 //!    gap
 //!    heap, growing downwards from the end: per record value length u16 | tail of the key | value
 //! ```
-//! A hint consists of the first four bytes of the key's tail: a search reads the slots, which are contiguous, and
-//! a single record. Offsets count from the end of the page, so that a page can grow by copying two ranges. A page
-//! with a single record may have any size. Then the record's offset is 0, it starts after the slot, and its value
-//! extends to the end of the page if its length is 65535. All other pages have at most `PAGE_MAX` bytes.
+//! A key's *tail* is its remainder after the prefix, and its *hint* is the first four bytes of the tail. Thanks to the hints, a
+//! search usually reads only the slots and one record. Offsets count from the end of the page, so a page can grow by copying two
+//! ranges. Only a page with a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right after its
+//! slot. A value length of 65535 means that the value extends to the end of the page.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::content;
-use super::tray::Tray;
+use super::page_pool::PagePool;
+use super::record_hash;
 
-/// Reference-counted: a frozen view and the live table share it until the first write.
+/// A copy-on-write page, shared between the live table and its views.
 pub(super) type Page = Arc<[u8]>;
 
-/// The largest page with more than one record: 4 KiB, including the overhead of allocator and reference count. 8
-/// KiB were no faster to read and 10 % slower to write, and copies of pages caused longer stalls.
-pub(super) const PAGE_MAX: usize = 4096 - RIM;
-/// Records above this size on average share a page of at most `PAGE_MAX / 2`. A checkpoint writes whole pages, so a change of
-/// one record of 1 KB would otherwise cost three times its size.
-const LARGE: usize = 512;
+/// The maximum size of a page with several records, which is 4 KiB including `ALLOC_OVERHEAD`. Pages of 8 KiB were no faster to
+/// read, 10 % slower to write, and caused longer stalls when copied.
+pub(super) const PAGE_MAX: usize = 4096 - ALLOC_OVERHEAD;
+/// A page whose records exceed this size on average is limited to `PAGE_MAX / 2`. A checkpoint writes whole pages, so changing
+/// one 1 KB record would otherwise write three times its size.
+const LARGE_RECORD_BYTES: usize = 512;
 /// A page with less content is merged with a neighbour, if possible.
-pub(super) const PAGE_LOW: usize = PAGE_MAX / 4;
+pub(super) const PAGE_MERGE_THRESHOLD: usize = PAGE_MAX / 4;
 /// The overhead of allocator and reference count for each page.
-pub(super) const RIM: usize = 32;
+pub(super) const ALLOC_OVERHEAD: usize = 32;
 /// Page sizes are multiples of this, overhead included.
-pub(super) const STEP: usize = 512;
-const HEAD: usize = 16;
-const SLOT: usize = 8;
-/// The value's length, which precedes the key's tail.
-const RECORD: usize = 2;
-/// As a value's length: the value extends to the end of the page.
-const REST: u16 = u16::MAX;
+pub(super) const SIZE_STEP: usize = 512;
+const HEADER_BYTES: usize = 16;
+const SLOT_BYTES: usize = 8;
+/// The size of the value length field, which precedes the key's tail.
+const LEN_BYTES: usize = 2;
+/// The sentinel length of a value that extends to the end of the page.
+const LEN_TO_END: u16 = u16::MAX;
 
 /// A key in the table, borrowed from its page in two parts.
 #[derive(Clone, Copy)]
@@ -48,11 +48,11 @@ pub struct Key<'a> {
 }
 
 impl<'a> Key<'a> {
-    pub(super) fn whole(key: &'a [u8]) -> Key<'a> {
+    pub(super) fn from_slice(key: &'a [u8]) -> Key<'a> {
         Key { prefix: &[], tail: key }
     }
 
-    pub(super) fn of(prefix: &'a [u8], tail: &'a [u8]) -> Key<'a> {
+    pub(super) fn new(prefix: &'a [u8], tail: &'a [u8]) -> Key<'a> {
         Key { prefix, tail }
     }
 
@@ -64,7 +64,7 @@ impl<'a> Key<'a> {
         self.len() == 0
     }
 
-    /// The two parts of the key.
+    /// The page's shared prefix and this key's tail.
     pub fn parts(&self) -> (&'a [u8], &'a [u8]) {
         (self.prefix, self.tail)
     }
@@ -84,7 +84,7 @@ impl<'a> Key<'a> {
         [self.prefix, self.tail].concat()
     }
 
-    pub fn order(&self, other: &[u8]) -> Ordering {
+    pub fn compare(&self, other: &[u8]) -> Ordering {
         match other.split_at_checked(self.prefix.len()) {
             Some((head, rest)) => self.prefix.cmp(head).then_with(|| self.tail.cmp(rest)),
             None => match self.prefix[..other.len()].cmp(other) {
@@ -94,16 +94,16 @@ impl<'a> Key<'a> {
         }
     }
 
-    pub fn starts_with(&self, start: &[u8]) -> bool {
-        if start.len() <= self.prefix.len() {
-            return self.prefix.starts_with(start);
+    pub fn starts_with(&self, prefix: &[u8]) -> bool {
+        if prefix.len() <= self.prefix.len() {
+            return self.prefix.starts_with(prefix);
         }
-        let (head, rest) = start.split_at(self.prefix.len());
+        let (head, rest) = prefix.split_at(self.prefix.len());
         self.prefix == head && self.tail.starts_with(rest)
     }
 
-    /// The rest of the key after its first `skip` bytes, as it is stored in a page with a prefix of that length.
-    pub(super) fn tail_after(&self, skip: usize, out: &mut Vec<u8>) {
+    /// Appends the key without its first `skip` bytes.
+    pub(super) fn append_suffix(&self, skip: usize, out: &mut Vec<u8>) {
         if skip <= self.prefix.len() {
             out.extend_from_slice(&self.prefix[skip..]);
             out.extend_from_slice(self.tail);
@@ -116,56 +116,56 @@ impl<'a> Key<'a> {
         self.prefix.iter().chain(self.tail)
     }
 
-    pub(super) fn shared_with(&self, other: &Key<'_>) -> usize {
+    pub(super) fn common_prefix_len(&self, other: &Key<'_>) -> usize {
         self.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count()
     }
 }
 
 impl PartialEq<[u8]> for Key<'_> {
     fn eq(&self, other: &[u8]) -> bool {
-        self.len() == other.len() && self.order(other) == Ordering::Equal
+        self.len() == other.len() && self.compare(other) == Ordering::Equal
     }
 }
 
 /// Read access to a page.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a>(pub &'a [u8]);
+pub(super) struct PageView<'a>(pub &'a [u8]);
 
 #[inline]
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_le_bytes([bytes[at], bytes[at + 1]])
+fn u16_at(bytes: &[u8], offset: usize) -> u16 {
+    u16::from_le_bytes([bytes[offset], bytes[offset + 1]])
 }
 
 #[inline]
-fn u32_at(bytes: &[u8], at: usize) -> usize {
-    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize
+fn u32_at(bytes: &[u8], offset: usize) -> usize {
+    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]) as usize
 }
 
 #[inline]
-fn set_u16(bytes: &mut [u8], at: usize, value: usize) {
+fn set_u16(bytes: &mut [u8], offset: usize, value: usize) {
     debug_assert!(value <= usize::from(u16::MAX));
-    bytes[at..at + 2].copy_from_slice(&(value as u16).to_le_bytes());
+    bytes[offset..offset + 2].copy_from_slice(&(value as u16).to_le_bytes());
 }
 
 #[inline]
-fn set_u32(bytes: &mut [u8], at: usize, value: usize) {
-    bytes[at..at + 4].copy_from_slice(&(value as u32).to_le_bytes());
+fn set_u32(bytes: &mut [u8], offset: usize, value: usize) {
+    bytes[offset..offset + 4].copy_from_slice(&(value as u32).to_le_bytes());
 }
 
 #[inline]
-fn hint_of(tail: &[u8]) -> u32 {
-    if let Some(four) = tail.first_chunk::<4>() {
-        return u32::from_be_bytes(*four);
+fn key_hint(tail: &[u8]) -> u32 {
+    if let Some(bytes) = tail.first_chunk::<4>() {
+        return u32::from_be_bytes(*bytes);
     }
-    (0..).zip(tail).fold(0, |hint, (at, &byte)| hint | u32::from(byte) << (24 - 8 * at))
+    (0..).zip(tail).fold(0, |hint, (index, &byte)| hint | u32::from(byte) << (24 - 8 * index))
 }
 
 #[inline]
-fn slot_hint(slot: &[u8; SLOT]) -> u32 {
+fn slot_hint(slot: &[u8; SLOT_BYTES]) -> u32 {
     u32::from_le_bytes([slot[0], slot[1], slot[2], slot[3]])
 }
 
-impl<'a> View<'a> {
+impl<'a> PageView<'a> {
     #[inline]
     pub fn count(&self) -> usize {
         usize::from(u16_at(self.0, 0))
@@ -173,109 +173,108 @@ impl<'a> View<'a> {
 
     #[inline]
     fn prefix(&self) -> &'a [u8] {
-        &self.0[HEAD..HEAD + usize::from(u16_at(self.0, 2))]
+        &self.0[HEADER_BYTES..HEADER_BYTES + usize::from(u16_at(self.0, 2))]
     }
 
     #[inline]
-    fn heap(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         u32_at(self.0, 4)
     }
 
     #[inline]
-    fn dead(&self) -> usize {
+    fn dead_bytes(&self) -> usize {
         u32_at(self.0, 8)
     }
 
     #[inline]
-    fn slots_at(&self) -> usize {
-        HEAD + usize::from(u16_at(self.0, 2))
+    fn slots_offset(&self) -> usize {
+        HEADER_BYTES + usize::from(u16_at(self.0, 2))
     }
 
     #[inline]
-    fn slots(&self) -> &'a [[u8; SLOT]] {
-        let start = self.slots_at();
-        self.0[start..start + SLOT * self.count()].as_chunks::<SLOT>().0
+    fn slots(&self) -> &'a [[u8; SLOT_BYTES]] {
+        let start = self.slots_offset();
+        self.0[start..start + SLOT_BYTES * self.count()].as_chunks::<SLOT_BYTES>().0
     }
 
-    /// The size of a copy without garbage.
-    pub fn live(&self) -> usize {
-        self.slots_at() + SLOT * self.count() + self.heap() - self.dead()
-    }
-
-    #[inline]
-    fn gap(&self) -> usize {
-        self.0.len() - self.slots_at() - SLOT * self.count() - self.heap()
+    /// The bytes in use, excluding the gap and dead heap space.
+    pub fn live_bytes(&self) -> usize {
+        self.slots_offset() + SLOT_BYTES * self.count() + self.heap_bytes() - self.dead_bytes()
     }
 
     #[inline]
-    fn tail_of(&self, slot: &[u8; SLOT]) -> (usize, &'a [u8]) {
+    fn free_bytes(&self) -> usize {
+        self.0.len() - self.slots_offset() - SLOT_BYTES * self.count() - self.heap_bytes()
+    }
+
+    #[inline]
+    fn key_tail(&self, slot: &[u8; SLOT_BYTES]) -> (usize, &'a [u8]) {
         let offset = usize::from(u16::from_le_bytes([slot[4], slot[5]]));
         let len = usize::from(u16::from_le_bytes([slot[6], slot[7]]));
-        let start = if offset == 0 { self.slots_at() + SLOT } else { self.0.len() - offset };
-        (start, &self.0[start + RECORD..start + RECORD + len])
+        let start = if offset == 0 { self.slots_offset() + SLOT_BYTES } else { self.0.len() - offset };
+        (start, &self.0[start + LEN_BYTES..start + LEN_BYTES + len])
     }
 
     #[inline]
-    pub fn key(&self, at: usize) -> Key<'a> {
-        Key { prefix: self.prefix(), tail: self.tail_of(&self.slots()[at]).1 }
+    pub fn key(&self, index: usize) -> Key<'a> {
+        Key { prefix: self.prefix(), tail: self.key_tail(&self.slots()[index]).1 }
     }
 
     /// The start and end of the value in the page.
     #[inline]
-    fn value_span(&self, at: usize) -> (usize, usize) {
-        let (start, tail) = self.tail_of(&self.slots()[at]);
-        let from = start + RECORD + tail.len();
+    fn value_range(&self, index: usize) -> (usize, usize) {
+        let (start, tail) = self.key_tail(&self.slots()[index]);
+        let from = start + LEN_BYTES + tail.len();
         match u16_at(self.0, start) {
-            REST => (from, self.0.len()),
+            LEN_TO_END => (from, self.0.len()),
             len => (from, from + usize::from(len)),
         }
     }
 
     #[inline]
-    pub fn value(&self, at: usize) -> &'a [u8] {
-        let (from, to) = self.value_span(at);
+    pub fn value(&self, index: usize) -> &'a [u8] {
+        let (from, to) = self.value_range(index);
         &self.0[from..to]
     }
 
-    /// Reads from the cache lines that usually hold head and slots, so that a page that is not cached costs one
-    /// memory access time instead of three.
+    /// Touches the cache lines that usually hold the header and slots, so that a cold page costs one memory latency instead of
+    /// three.
     #[inline]
-    fn fetch(&self) {
-        let line = |at: usize| self.0.get(at).copied().unwrap_or(0);
+    fn prefetch(&self) {
+        let line = |offset: usize| self.0.get(offset).copied().unwrap_or(0);
         std::hint::black_box(line(64) ^ line(128) ^ line(192));
     }
 
-    /// The index of the record that `find` will compare with the key, as far as the slots tell, and its offset.
-    pub fn likely(&self, key: &[u8]) -> Option<(usize, usize)> {
-        let hint = hint_of(key.strip_prefix(self.prefix())?);
+    /// Returns the index and offset of the first record that `find` would compare with `key`. Uses only the hints.
+    pub fn candidate_slot(&self, key: &[u8]) -> Option<(usize, usize)> {
+        let hint = key_hint(key.strip_prefix(self.prefix())?);
         let slots = self.slots();
         let low = slots.iter().map(|slot| usize::from(slot_hint(slot) < hint)).sum::<usize>();
-        slots.get(low).map(|slot| (low, self.tail_of(slot).0))
+        slots.get(low).map(|slot| (low, self.key_tail(slot).0))
     }
 
-    /// `Ok`: the index of the key. `Err`: the index at which to insert it.
+    /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
     #[inline]
     pub fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        self.fetch();
+        self.prefetch();
         let prefix = self.prefix();
         let Some(tail) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.count() });
         };
         let slots = self.slots();
-        let hint = hint_of(tail);
-        // Not a binary search: this way all slots are fetched from memory at once, and there are no branches to
-        // mispredict.
+        let hint = key_hint(tail);
+        // Unlike a binary search, a linear scan fetches all slots in parallel and has no branches to mispredict.
         let low = slots.iter().map(|slot| usize::from(slot_hint(slot) < hint)).sum::<usize>();
         match &slots[low..] {
-            [one, rest @ ..] if slot_hint(one) == hint => {
-                match tail.cmp(self.tail_of(one).1) {
+            [first, rest @ ..] if slot_hint(first) == hint => {
+                match tail.cmp(self.key_tail(first).1) {
                     Ordering::Equal => return Ok(low),
                     Ordering::Less => return Err(low),
                     Ordering::Greater => {}
                 }
-                // Keys that differ only after the hint.
-                let alike = rest.partition_point(|slot| slot_hint(slot) == hint);
-                let found = rest[..alike].binary_search_by(|slot| self.tail_of(slot).1.cmp(tail));
+                // Binary-search the remaining keys with the same hint.
+                let equal_hints = rest.partition_point(|slot| slot_hint(slot) == hint);
+                let found = rest[..equal_hints].binary_search_by(|slot| self.key_tail(slot).1.cmp(tail));
                 found.map(|i| low + 1 + i).map_err(|i| low + 1 + i)
             }
             _ => Err(low),
@@ -289,141 +288,140 @@ pub(super) struct Put<'a> {
     pub value: &'a [u8],
     /// The hash and length of the record's old value, if there was one.
     pub replaced: Option<(u128, usize)>,
-    pub key_sum: u64,
-    pub tray: &'a mut Tray,
+    pub key_hash: u64,
+    pub pool: &'a mut PagePool,
 }
 
-/// The new pages of a split, which follow the page that was split, each with the separator before it.
+/// The new right siblings created by a split, each with its separator.
 pub(super) type Split = Vec<(Vec<u8>, Page)>;
 
 pub(super) fn empty() -> Page {
-    Arc::from([0u8; HEAD].as_slice())
+    Arc::from([0u8; HEADER_BYTES].as_slice())
 }
 
-/// Writes a record into the leaf at the place that `find` returned.
-pub(super) fn put(page: &mut Page, place: Result<usize, usize>, put: &mut Put<'_>) -> Split {
-    let view = View(page);
-    match place {
-        Ok(at) => {
-            let (from, to) = view.value_span(at);
-            let old = to - from;
-            put.replaced = Some((content(put.key_sum, &page[from..to]), old));
-            let filled = view.count() == 1 && old >= usize::from(REST);
-            if old == put.value.len() {
-                put.tray.own(page)[from..to].copy_from_slice(put.value);
+/// Writes a record at the `position` that `find` returned.
+pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put<'_>) -> Split {
+    let view = PageView(page);
+    match position {
+        Ok(index) => {
+            let (from, to) = view.value_range(index);
+            let old_len = to - from;
+            put.replaced = Some((record_hash(put.key_hash, &page[from..to]), old_len));
+            let fills_page = view.count() == 1 && old_len >= usize::from(LEN_TO_END);
+            if old_len == put.value.len() {
+                put.pool.make_mut(page)[from..to].copy_from_slice(put.value);
                 return Split::new();
             }
-            let tail = view.key(at).tail.len();
-            if !filled && put.value.len() < old {
-                let bytes = put.tray.own(page);
+            let tail = view.key(index).tail.len();
+            if !fills_page && put.value.len() < old_len {
+                let bytes = put.pool.make_mut(page);
                 bytes[from..from + put.value.len()].copy_from_slice(put.value);
-                set_u16(bytes, from - tail - RECORD, put.value.len());
-                let dead = u32_at(bytes, 8) + old - put.value.len();
-                set_u32(bytes, 8, dead);
-                trim(page, put.tray);
+                set_u16(bytes, from - tail - LEN_BYTES, put.value.len());
+                let dead_bytes = u32_at(bytes, 8) + old_len - put.value.len();
+                set_u32(bytes, 8, dead_bytes);
+                trim(page, put.pool);
                 return Split::new();
             }
-            if !filled
-                && RECORD + tail + put.value.len() <= view.gap()
-                && view.live() + put.value.len() <= PAGE_MAX
+            if !fills_page
+                && LEN_BYTES + tail + put.value.len() <= view.free_bytes()
+                && view.live_bytes() + put.value.len() <= PAGE_MAX
             {
-                let bytes = put.tray.own(page);
-                let key_at = from - tail;
-                let offset = append(bytes, key_at..from, put.value);
-                let slot = slot_at(bytes, at);
+                let bytes = put.pool.make_mut(page);
+                let key_offset = from - tail;
+                let offset = append(bytes, key_offset..from, put.value);
+                let slot = slot_offset(bytes, index);
                 set_u16(bytes, slot + 4, offset);
-                let dead = u32_at(bytes, 8) + RECORD + tail + old;
-                set_u32(bytes, 8, dead);
+                let dead_bytes = u32_at(bytes, 8) + LEN_BYTES + tail + old_len;
+                set_u32(bytes, 8, dead_bytes);
                 return Split::new();
             }
-            respell(page, at, true, put)
+            rebuild(page, index, true, put)
         }
-        Err(at) => {
+        Err(index) => {
             if put.key.starts_with(view.prefix()) && view.count() > 0 {
                 let tail = &put.key[view.prefix().len()..];
-                let need = SLOT + RECORD + tail.len() + put.value.len();
-                if fits(view.live() + need, view.count() + 1) {
-                    if need > view.gap() && view.dead() == 0 {
-                        grow(page, need, put.tray);
+                let needed_bytes = SLOT_BYTES + LEN_BYTES + tail.len() + put.value.len();
+                if fits(view.live_bytes() + needed_bytes, view.count() + 1) {
+                    if needed_bytes > view.free_bytes() && view.dead_bytes() == 0 {
+                        grow(page, needed_bytes, put.pool);
                     }
-                    if need <= View(page).gap() {
-                        insert(put.tray.own(page), at, tail, put.value);
+                    if needed_bytes <= PageView(page).free_bytes() {
+                        insert(put.pool.make_mut(page), index, tail, put.value);
                         return Split::new();
                     }
                 }
             }
-            respell(page, at, false, put)
+            rebuild(page, index, false, put)
         }
     }
 }
 
-/// Removes the record at `at`; the page may then be empty.
-pub(super) fn remove(page: &mut Page, at: usize, tray: &mut Tray) {
-    let view = View(page);
+/// Removes the record at `index`. The page may become empty.
+pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
+    let view = PageView(page);
     let count = view.count();
     if count == 1 {
         *page = empty();
         return;
     }
-    let (from, to) = view.value_span(at);
-    let size = RECORD + view.key(at).tail.len() + (to - from);
-    let bytes = tray.own(page);
-    let (slot, end) = (slot_at(bytes, at), slot_at(bytes, count));
-    bytes.copy_within(slot + SLOT..end, slot);
+    let (from, to) = view.value_range(index);
+    let size = LEN_BYTES + view.key(index).tail.len() + (to - from);
+    let bytes = pool.make_mut(page);
+    let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
+    bytes.copy_within(slot + SLOT_BYTES..end, slot);
     set_u16(bytes, 0, count - 1);
-    let dead = u32_at(bytes, 8) + size;
-    set_u32(bytes, 8, dead);
-    trim(page, tray);
+    let dead_bytes = u32_at(bytes, 8) + size;
+    set_u32(bytes, 8, dead_bytes);
+    trim(page, pool);
 }
 
-/// Merges two neighbouring pages. `None`: the result would be too full, because their keys have less in common
-/// than those of each page.
-pub(super) fn merge(left: &Page, right: &Page, tray: &mut Tray) -> Option<Page> {
-    let entries: Vec<_> = entries(View(left)).chain(entries(View(right))).collect();
-    (packed(&entries) <= PAGE_MAX * 3 / 4).then(|| pack(&entries, tray))
+/// Merges two adjacent pages. Returns `None` if the result would be too full, which can happen when the common prefix shrinks.
+pub(super) fn merge(left: &Page, right: &Page, pool: &mut PagePool) -> Option<Page> {
+    let entries: Vec<_> = entries(PageView(left)).chain(entries(PageView(right))).collect();
+    (packed_size(&entries) <= PAGE_MAX * 3 / 4).then(|| pack(&entries, pool))
 }
 
 /// All records of a page.
-pub(super) fn entries<'a>(view: View<'a>) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
-    (0..view.count()).map(move |at| (view.key(at), view.value(at)))
+pub(super) fn entries<'a>(view: PageView<'a>) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
+    (0..view.count()).map(move |index| (view.key(index), view.value(index)))
 }
 
 #[inline]
-fn slot_at(bytes: &[u8], at: usize) -> usize {
-    HEAD + usize::from(u16_at(bytes, 2)) + SLOT * at
+fn slot_offset(bytes: &[u8], index: usize) -> usize {
+    HEADER_BYTES + usize::from(u16_at(bytes, 2)) + SLOT_BYTES * index
 }
 
-/// Adds a record, whose tail is in the page already, at the front of the heap; returns its offset.
+/// Adds a record at the front of the heap, copying the key's tail from the range `tail` of the page. Returns the record's offset.
 fn append(bytes: &mut [u8], tail: std::ops::Range<usize>, value: &[u8]) -> usize {
     let len = tail.len();
-    let offset = u32_at(bytes, 4) + RECORD + len + value.len();
+    let offset = u32_at(bytes, 4) + LEN_BYTES + len + value.len();
     let start = bytes.len() - offset;
     set_u16(bytes, start, value.len());
-    bytes.copy_within(tail, start + RECORD);
-    bytes[start + RECORD + len..start + RECORD + len + value.len()].copy_from_slice(value);
+    bytes.copy_within(tail, start + LEN_BYTES);
+    bytes[start + LEN_BYTES + len..start + LEN_BYTES + len + value.len()].copy_from_slice(value);
     set_u32(bytes, 4, offset);
     offset
 }
 
-/// Writes a new record into the gap, which must have room for it.
-fn insert(bytes: &mut [u8], at: usize, tail: &[u8], value: &[u8]) {
+/// Writes a new record into the gap, which must be large enough.
+fn insert(bytes: &mut [u8], index: usize, tail: &[u8], value: &[u8]) {
     let count = usize::from(u16_at(bytes, 0));
-    let offset = u32_at(bytes, 4) + RECORD + tail.len() + value.len();
+    let offset = u32_at(bytes, 4) + LEN_BYTES + tail.len() + value.len();
     let start = bytes.len() - offset;
     set_u16(bytes, start, value.len());
-    let (key, rest) = bytes[start + RECORD..].split_at_mut(tail.len());
+    let (key, rest) = bytes[start + LEN_BYTES..].split_at_mut(tail.len());
     key.copy_from_slice(tail);
     rest[..value.len()].copy_from_slice(value);
     set_u32(bytes, 4, offset);
-    let (slot, end) = (slot_at(bytes, at), slot_at(bytes, count));
-    bytes.copy_within(slot..end, slot + SLOT);
+    let (slot, end) = (slot_offset(bytes, index), slot_offset(bytes, count));
+    bytes.copy_within(slot..end, slot + SLOT_BYTES);
     set_slot(bytes, slot, tail, offset);
     set_u16(bytes, 0, count + 1);
 }
 
 #[inline]
 fn set_slot(bytes: &mut [u8], slot: usize, tail: &[u8], offset: usize) {
-    bytes[slot..slot + 4].copy_from_slice(&hint_of(tail).to_le_bytes());
+    bytes[slot..slot + 4].copy_from_slice(&key_hint(tail).to_le_bytes());
     set_u16(bytes, slot + 4, offset);
     set_u16(bytes, slot + 6, tail.len());
 }
@@ -431,168 +429,168 @@ fn set_slot(bytes: &mut [u8], slot: usize, tail: &[u8], offset: usize) {
 /// Whether `count` records that take `bytes` belong in one page.
 #[inline]
 pub(super) fn fits(bytes: usize, count: usize) -> bool {
-    count == 1 || bytes <= PAGE_MAX.min((count * LARGE).max(PAGE_MAX / 2))
+    count == 1 || bytes <= PAGE_MAX.min((count * LARGE_RECORD_BYTES).max(PAGE_MAX / 2))
 }
 
-/// The size to allocate for `need` bytes, rounded up as the allocator would do anyway.
+/// The size to allocate for `needed_bytes` bytes, rounded up as the allocator would do anyway.
 #[inline]
-fn class(need: usize) -> usize {
-    let step = if need + RIM <= STEP { STEP / 4 } else { STEP };
-    (need + RIM).next_multiple_of(step) - RIM
+fn size_class(needed_bytes: usize) -> usize {
+    let step = if needed_bytes + ALLOC_OVERHEAD <= SIZE_STEP { SIZE_STEP / 4 } else { SIZE_STEP };
+    (needed_bytes + ALLOC_OVERHEAD).next_multiple_of(step) - ALLOC_OVERHEAD
 }
 
-/// Moves a page without garbage into the next larger size that has `need` more bytes: the slots to the start, the
-/// heap to the end.
-fn grow(page: &mut Page, need: usize, tray: &mut Tray) {
-    let view = View(page);
-    let (front, heap) = (slot_at(page, view.count()), view.heap());
-    if view.count() == 1 && view.tail_of(&view.slots()[0]).0 == front {
+/// Reallocates a page without dead space so that `needed_bytes` more fit. The slots stay at the start and the heap moves to the
+/// new end.
+fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
+    let view = PageView(page);
+    let (front_len, heap_bytes) = (slot_offset(page, view.count()), view.heap_bytes());
+    if view.count() == 1 && view.key_tail(&view.slots()[0]).0 == front_len {
         return; // A page with a single record has a different layout.
     }
-    let mut larger = tray.page(class(view.live() + need).min(PAGE_MAX));
+    let mut larger = pool.allocate(size_class(view.live_bytes() + needed_bytes).min(PAGE_MAX));
     let bytes = Arc::get_mut(&mut larger).expect("the page is not shared");
-    let (from, to) = (page.len() - heap, bytes.len() - heap);
-    bytes[..front].copy_from_slice(&page[..front]);
+    let (from, to) = (page.len() - heap_bytes, bytes.len() - heap_bytes);
+    bytes[..front_len].copy_from_slice(&page[..front_len]);
     bytes[to..].copy_from_slice(&page[from..]);
-    tray.give(std::mem::replace(page, larger));
+    pool.recycle(std::mem::replace(page, larger));
 }
 
-/// Shrinks a page of which more than half is garbage or gap.
-fn trim(page: &mut Page, tray: &mut Tray) {
-    let view = View(page);
-    if page.len() > 512 && view.live() < page.len() / 2 {
+/// Repacks a page that is less than half full.
+fn trim(page: &mut Page, pool: &mut PagePool) {
+    let view = PageView(page);
+    if page.len() > 512 && view.live_bytes() < page.len() / 2 {
         let entries: Vec<_> = entries(view).collect();
-        let packed = pack(&entries, tray);
-        tray.give(std::mem::replace(page, packed));
+        let new_page = pack(&entries, pool);
+        pool.recycle(std::mem::replace(page, new_page));
     }
 }
 
-/// The slow path: writes the page anew with the record in it, as several pages if necessary.
-fn respell(page: &mut Page, at: usize, replaces: bool, put: &mut Put<'_>) -> Split {
-    let view = View(page);
+/// The slow path of `put`. Repacks the page with the new record, splitting it if necessary.
+fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -> Split {
+    let view = PageView(page);
     let mut entries: Vec<_> = entries(view).collect();
-    let new = (Key::whole(put.key), put.value);
-    let appends = !replaces && at == entries.len();
-    if replaces {
-        entries[at] = new;
+    let new_entry = (Key::from_slice(put.key), put.value);
+    let is_append = !is_replace && index == entries.len();
+    if is_replace {
+        entries[index] = new_entry;
     } else {
-        entries.insert(at, new);
+        entries.insert(index, new_entry);
     }
-    if fits(packed(&entries), entries.len()) {
-        let packed = pack(&entries, put.tray);
-        put.tray.give(std::mem::replace(page, packed));
+    if fits(packed_size(&entries), entries.len()) {
+        let new_page = pack(&entries, put.pool);
+        put.pool.recycle(std::mem::replace(page, new_page));
         return Split::new();
     }
     // If keys are inserted in ascending order, leave the left page full.
-    if appends {
-        let right = pack(&entries[at..], put.tray);
-        return vec![(between(&entries[at - 1].0, &entries[at].0), right)];
+    if is_append {
+        let right = pack(&entries[index..], put.pool);
+        return vec![(shortest_separator(&entries[index - 1].0, &entries[index].0), right)];
     }
-    let first = fitting(&entries);
-    let left = pack(&entries[..first], put.tray);
+    let first = fitting_count(&entries);
+    let left = pack(&entries[..first], put.pool);
     let mut pages = Split::new();
     let mut start = first;
     while start < entries.len() {
         let rest = &entries[start..];
-        let take = fitting(rest);
-        pages.push((between(&entries[start - 1].0, &rest[0].0), pack(&rest[..take], put.tray)));
-        start += take;
+        let count = fitting_count(rest);
+        pages.push((shortest_separator(&entries[start - 1].0, &rest[0].0), pack(&rest[..count], put.pool)));
+        start += count;
     }
-    put.tray.give(std::mem::replace(page, left));
+    put.pool.recycle(std::mem::replace(page, left));
     pages
 }
 
 /// How many of these records go into the next page of a split.
-fn fitting(entries: &[(Key<'_>, &[u8])]) -> usize {
-    let mut take = entries.len();
-    if !fits(packed(entries), take) {
-        take = half(entries);
+fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
+    let mut count = entries.len();
+    if !fits(packed_size(entries), count) {
+        count = split_point(entries);
     }
     // A single different key shortens the common prefix, and so makes all keys longer.
-    while !fits(packed(&entries[..take]), take) {
-        take /= 2;
+    while !fits(packed_size(&entries[..count]), count) {
+        count /= 2;
     }
-    take
+    count
 }
 
-/// How many of two or more records have about half of the bytes; at least one, and not all.
-fn half(entries: &[(Key<'_>, &[u8])]) -> usize {
-    let size = |(key, value): &(Key<'_>, &[u8])| SLOT + RECORD + key.len() + value.len();
+/// Returns the index that splits two or more records into halves of about equal size. Neither half is empty.
+fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
+    let size = |(key, value): &(Key<'_>, &[u8])| SLOT_BYTES + LEN_BYTES + key.len() + value.len();
     let total: usize = entries.iter().map(size).sum();
-    let mut sum = 0;
-    for (at, entry) in entries.iter().enumerate() {
-        let next = sum + size(entry);
+    let mut running_bytes = 0;
+    for (index, entry) in entries.iter().enumerate() {
+        let next = running_bytes + size(entry);
         if next * 2 > total {
             // The record in the middle goes to the smaller side, so that a large one ends up alone.
-            let right = if total - next > sum { at + 1 } else { at };
-            let right = if next > PAGE_MAX && at > 0 { at } else { right };
-            return right.clamp(1, entries.len() - 1);
+            let split = if total - next > running_bytes { index + 1 } else { index };
+            let split = if next > PAGE_MAX && index > 0 { index } else { split };
+            return split.clamp(1, entries.len() - 1);
         }
-        sum = next;
+        running_bytes = next;
     }
     entries.len() - 1
 }
 
 /// Size of a page with these records.
-pub(super) fn packed(entries: &[(Key<'_>, &[u8])]) -> usize {
-    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return HEAD };
-    let shared = if entries.len() == 1 { first.0.len() } else { first.0.shared_with(&last.0) };
-    let bytes: usize = entries.iter().map(|(key, value)| key.len() - shared + value.len()).sum();
-    HEAD + shared + entries.len() * (SLOT + RECORD) + bytes
+pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
+    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return HEADER_BYTES };
+    let prefix_len = if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
+    let bytes: usize = entries.iter().map(|(key, value)| key.len() - prefix_len + value.len()).sum();
+    HEADER_BYTES + prefix_len + entries.len() * (SLOT_BYTES + LEN_BYTES) + bytes
 }
 
 /// Packs these records into a page. They must fit into `PAGE_MAX` bytes, unless there is only one.
-pub(super) fn pack(entries: &[(Key<'_>, &[u8])], tray: &mut Tray) -> Page {
+pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return empty() };
-    let need = packed(entries);
-    let alone = entries.len() == 1 && need > PAGE_MAX;
+    let needed_bytes = packed_size(entries);
+    let is_oversized = entries.len() == 1 && needed_bytes > PAGE_MAX;
     let size = match entries.len() {
-        _ if alone => need,
-        // A large record rarely gets a neighbour, so its page needs no room to grow.
-        1 if need > LARGE => need.next_multiple_of(16),
-        _ => class(need).min(PAGE_MAX),
+        _ if is_oversized => needed_bytes,
+        // A large record rarely gets a neighbour, so its page needs no spare capacity.
+        1 if needed_bytes > LARGE_RECORD_BYTES => needed_bytes.next_multiple_of(16),
+        _ => size_class(needed_bytes).min(PAGE_MAX),
     };
-    let shared = if entries.len() == 1 { first.0.len() } else { first.0.shared_with(&last.0) };
-    let scratch = &mut tray.bytes;
+    let prefix_len = if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
+    let scratch = &mut pool.scratch;
     scratch.clear();
-    scratch.resize(HEAD, 0);
+    scratch.resize(HEADER_BYTES, 0);
     set_u16(scratch, 0, entries.len());
-    set_u16(scratch, 2, shared);
+    set_u16(scratch, 2, prefix_len);
     let (head, tail) = first.0.parts();
-    scratch.extend(head.iter().chain(tail).take(shared));
-    let front = scratch.len();
-    scratch.resize(front + SLOT * entries.len(), 0);
-    if alone {
+    scratch.extend(head.iter().chain(tail).take(prefix_len));
+    let front_len = scratch.len();
+    scratch.resize(front_len + SLOT_BYTES * entries.len(), 0);
+    if is_oversized {
         let value = first.1;
-        let len = if value.len() >= usize::from(REST) { usize::from(REST) } else { value.len() };
+        let len = if value.len() >= usize::from(LEN_TO_END) { usize::from(LEN_TO_END) } else { value.len() };
         scratch.extend_from_slice(&(len as u16).to_le_bytes());
         scratch.extend_from_slice(value);
-        set_u32(scratch, 4, RECORD + value.len());
+        set_u32(scratch, 4, LEN_BYTES + value.len());
         debug_assert_eq!(scratch.len(), size);
-        return tray.finish(); // The zeros in the slot are correct: no hint, offset 0, no tail.
+        return pool.finish(); // The zeroed slot already encodes offset 0 and an empty tail.
     }
     // The heap is written in ascending order of addresses, last record first, and ends at the end of the page.
-    let heap = need - front - SLOT * entries.len();
-    scratch.resize(size - heap, 0);
-    set_u32(scratch, 4, heap);
-    for (at, (key, value)) in entries.iter().enumerate().rev() {
+    let heap_bytes = needed_bytes - front_len - SLOT_BYTES * entries.len();
+    scratch.resize(size - heap_bytes, 0);
+    set_u32(scratch, 4, heap_bytes);
+    for (index, (key, value)) in entries.iter().enumerate().rev() {
         let start = scratch.len();
         scratch.extend_from_slice(&(value.len() as u16).to_le_bytes());
-        key.tail_after(shared, scratch);
+        key.append_suffix(prefix_len, scratch);
         let tail_end = scratch.len();
         scratch.extend_from_slice(value);
-        let slot = front + SLOT * at;
-        let hint = hint_of(&scratch[start + RECORD..tail_end]);
+        let slot = front_len + SLOT_BYTES * index;
+        let hint = key_hint(&scratch[start + LEN_BYTES..tail_end]);
         scratch[slot..slot + 4].copy_from_slice(&hint.to_le_bytes());
         set_u16(scratch, slot + 4, size - start);
-        set_u16(scratch, slot + 6, tail_end - start - RECORD);
+        set_u16(scratch, slot + 6, tail_end - start - LEN_BYTES);
     }
     debug_assert_eq!(scratch.len(), size);
-    tray.finish()
+    pool.finish()
 }
 
 /// The shortest separator that is greater than `left` and not greater than `right`.
-pub(super) fn between(left: &Key<'_>, right: &Key<'_>) -> Vec<u8> {
-    let keep = left.shared_with(right) + 1;
-    right.bytes().take(keep).copied().collect()
+pub(super) fn shortest_separator(left: &Key<'_>, right: &Key<'_>) -> Vec<u8> {
+    let len = left.common_prefix_len(right) + 1;
+    right.bytes().take(len).copied().collect()
 }

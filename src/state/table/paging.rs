@@ -1,7 +1,7 @@
 //! Moves leaves between memory and the disk.
 //!
-//! The apply stage brings a leaf in before a command needs it. A reader that still meets an away leaf reads it with a blocking
-//! call, and keeps the page as a *loan*. So no result depends on which leaves are in memory.
+//! The apply stage prefetches a leaf before a command needs it. A reader that still hits an evicted leaf does a blocking read and
+//! keeps the page in a read cache. Results therefore never depend on which leaves are in memory.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,106 +9,113 @@ use std::sync::{Arc, OnceLock};
 use elsa::sync::FrozenMap;
 use quorate_base::planted::{self, Bug};
 
-use super::image::{Image, Unpacker};
+use super::image::{LeafDecoder, LeafImage};
 use super::inner::{Children, Node};
-use super::leaf::{Away, Leaf, Resident, Want};
-use super::page::{Key, Page, View};
-use super::{FIRST, Table};
-use crate::checkpoint::{Damaged, Fetch, Home, PartId};
+use super::leaf::{Leaf, LeafRef, LeafRequest, ResidentLeaf};
+use super::page::{Key, Page, PageView};
+use super::{FIRST_GENERATION, Table};
+use crate::checkpoint::{CorruptionError, LeafReader, Location, PartId};
 
-/// The bytes that one turn may read with blocking calls. Each read counts as at least `LOAN_BYTES_MIN`.
-const LOAN_BYTES_MAX: usize = 4 << 20;
-const LOAN_BYTES_MIN: usize = 64 << 10;
+/// The bytes that one turn may read with blocking calls. Each read counts as at least `CACHED_LEAF_BYTES_MIN`.
+const READ_CACHE_BYTES_MAX: usize = 4 << 20;
+const CACHED_LEAF_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct Paging {
     pub id: PartId,
-    /// Reads the checkpoint that holds the away leaves. That checkpoint's strips stay intact while any table refers to it.
-    pub fetch: Option<Arc<dyn Fetch>>,
-    /// The number of away leaves.
-    pub away: u64,
-    /// By position in the stream. Each view has loans of its own, which end with the view.
-    loans: OnceLock<Box<FrozenMap<u64, Page>>>,
+    /// Reads the checkpoint that holds the evicted leaves. That checkpoint's extents stay pinned while any table holds the
+    /// reader.
+    pub reader: Option<Arc<dyn LeafReader>>,
+    pub evicted_count: u64,
+    /// Pages from blocking reads, keyed by stream position. Each view has its own cache, which is dropped with the view.
+    read_cache: OnceLock<Box<FrozenMap<u64, Page>>>,
     /// The bytes of the loans that were not read in advance.
-    loan_bytes: AtomicUsize,
+    read_cache_bytes: AtomicUsize,
 }
 
-/// What the table has in place of a leaf of the index.
-pub(crate) enum Claim {
-    Here(Image),
-    Away(Want),
+/// The current state of a leaf that the checkpoint index lists.
+pub(crate) enum SavedLeaf {
+    Resident(LeafImage),
+    Evicted(LeafRequest),
     /// The leaf has changed or was removed, so the next checkpoint replaces its entry.
-    Gone,
+    Superseded,
 }
 
 impl Paging {
-    pub fn new(id: PartId, fetch: Option<Arc<dyn Fetch>>, away: u64) -> Paging {
-        Paging { id, fetch, away, ..Paging::default() }
+    pub fn new(id: PartId, reader: Option<Arc<dyn LeafReader>>, evicted_count: u64) -> Paging {
+        Paging { id, reader, evicted_count, ..Paging::default() }
     }
 
     pub fn for_view(&self) -> Paging {
-        Paging::new(self.id, self.fetch.clone(), self.away)
+        Paging::new(self.id, self.reader.clone(), self.evicted_count)
     }
 
-    /// The leaf's page. Blocks if it is away.
+    /// Returns the leaf's page, with a blocking read if the leaf is evicted.
     #[inline]
     pub fn page<'a>(&'a self, leaf: &'a Leaf) -> &'a [u8] {
         match leaf {
-            Leaf::Here(resident) => &resident.page,
-            Leaf::Away(away) => self.borrow(*away),
+            Leaf::Resident(resident) => &resident.page,
+            Leaf::Evicted(leaf_ref) => self.read_cached(*leaf_ref),
         }
     }
 
     #[cold]
-    fn borrow(&self, away: Away) -> &[u8] {
-        let (loans, at) = (self.loans.get_or_init(Box::default), away.home.at);
-        loans.get(&at).unwrap_or_else(|| {
-            self.loan_bytes.fetch_add(LOAN_BYTES_MIN.max(away.home.len as usize), Ordering::Relaxed);
-            loans.insert(at, self.read(&[away]).remove(0))
+    fn read_cached(&self, leaf_ref: LeafRef) -> &[u8] {
+        let (read_cache, offset) = (self.read_cache.get_or_init(Box::default), leaf_ref.location.offset);
+        read_cache.get(&offset).unwrap_or_else(|| {
+            self.read_cache_bytes
+                .fetch_add(CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize), Ordering::Relaxed);
+            read_cache.insert(offset, self.read(&[leaf_ref]).remove(0))
         })
     }
 
-    /// Reads these leaves in advance, so that adjacent ones share a read.
-    pub fn borrow_all(&self, leaves: &[Away]) {
-        let loans = self.loans.get_or_init(Box::default);
-        leaves.iter().zip(self.read(leaves)).for_each(|(away, page)| _ = loans.insert(away.home.at, page));
+    /// Loads `leaves` into the read cache, coalescing adjacent reads.
+    pub fn cache_leaves(&self, leaves: &[LeafRef]) {
+        let read_cache = self.read_cache.get_or_init(Box::default);
+        leaves
+            .iter()
+            .zip(self.read(leaves))
+            .for_each(|(leaf_ref, page)| _ = read_cache.insert(leaf_ref.location.offset, page));
     }
 
-    /// The leaf, now in memory. Blocks if it is away.
+    /// Brings the leaf into memory, with a blocking read if it is evicted.
     #[inline]
-    pub fn settle<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut Resident {
-        if let Leaf::Away(away) = leaf {
-            *leaf = Leaf::new(self.borrow(*away).into(), FIRST);
-            self.away -= 1;
+    pub fn make_resident<'a>(&mut self, leaf: &'a mut Leaf) -> &'a mut ResidentLeaf {
+        if let Leaf::Evicted(leaf_ref) = leaf {
+            *leaf = Leaf::new(self.read_cached(*leaf_ref).into(), FIRST_GENERATION);
+            self.evicted_count -= 1;
         }
-        let Leaf::Here(resident) = leaf else { unreachable!("set above") };
+        let Leaf::Resident(resident) = leaf else { unreachable!("set above") };
         resident
     }
 
-    /// The caller cannot handle an error, and must not continue without the records. So it waits for the repair of a damaged
-    /// leaf. If that does not come, the process ends.
-    pub fn read(&self, leaves: &[Away]) -> Vec<Page> {
-        let fetch = self.fetch.as_deref().expect("a table with away leaves can read them");
-        let repaired = |away: Away| {
-            let bytes = fetch.await_repair(Want { id: self.id, away }).unwrap_or_default();
-            Unpacker::default().unpack(away, &bytes).unwrap_or_else(|why| {
-                fetch.give_up(&why);
-                panic!("the checkpoint is damaged: {why}");
+    /// Reads `leaves`, blocking. Callers can neither handle an error nor continue without the records, so this waits for the
+    /// repair of a damaged leaf. If the repair fails, the process terminates.
+    pub fn read(&self, leaves: &[LeafRef]) -> Vec<Page> {
+        let reader = self.reader.as_deref().expect("a table with away leaves can read them");
+        let repair = |leaf_ref: LeafRef| {
+            let bytes = reader.await_repair(LeafRequest { id: self.id, leaf_ref }).unwrap_or_default();
+            LeafDecoder::default().decode(leaf_ref, &bytes).unwrap_or_else(|error| {
+                reader.on_fatal_damage(&error);
+                panic!("the checkpoint is damaged: {error}");
             })
         };
-        let alone = |away: &Away| {
-            self.try_read(&[*away]).map_or_else(|_| repaired(*away).0, |mut pages| pages.remove(0))
+        let read_single = |leaf_ref: &LeafRef| {
+            self.try_read(&[*leaf_ref]).map_or_else(|_| repair(*leaf_ref).0, |mut pages| pages.remove(0))
         };
-        self.try_read(leaves).unwrap_or_else(|_| leaves.iter().map(alone).collect())
+        self.try_read(leaves).unwrap_or_else(|_| leaves.iter().map(read_single).collect())
     }
 
-    pub fn try_read(&self, leaves: &[Away]) -> Result<Vec<Page>, Damaged> {
-        let (mut unpacker, mut pages) = (Unpacker::default(), Vec::with_capacity(leaves.len()));
-        for run in leaves.chunk_by(|one, next| one.home.is_just_before(next.home)) {
-            let (at, end) = (run[0].home.at, run[run.len() - 1].home.end());
-            let bytes = self.fetch.as_ref().map_or(Vec::new(), |fetch| fetch.read(at, (end - at) as usize));
-            for away in run {
-                pages.push(unpacker.unpack(*away, away.home.within(at, &bytes))?.0);
+    pub fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
+        let (mut decoder, mut pages) = (LeafDecoder::default(), Vec::with_capacity(leaves.len()));
+        for run in leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location)) {
+            let (offset, end) = (run[0].location.offset, run[run.len() - 1].location.end());
+            let bytes = self
+                .reader
+                .as_ref()
+                .map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
+            for leaf_ref in run {
+                pages.push(decoder.decode(*leaf_ref, leaf_ref.location.slice(offset, &bytes))?.0);
             }
         }
         Ok(pages)
@@ -117,143 +124,146 @@ impl Paging {
 
 impl Table {
     /// The number of leaves that are on disk only.
-    pub fn away(&self) -> u64 {
-        self.tray.paging.away
+    pub fn evicted_count(&self) -> u64 {
+        self.pool.paging.evicted_count
     }
 
-    /// The number of pages that blocking reads have left.
-    pub fn loans(&self) -> usize {
-        self.tray.paging.loans.get().map_or(0, |loans| loans.len())
+    /// The number of pages in the read cache.
+    pub fn cached_pages(&self) -> usize {
+        self.pool.paging.read_cache.get().map_or(0, |read_cache| read_cache.len())
     }
 
-    /// Frees the pages that blocking reads have left.
-    pub fn return_loans(&mut self) {
-        self.tray.paging.loans.take();
-        *self.tray.paging.loan_bytes.get_mut() = 0;
+    pub fn clear_read_cache(&mut self) {
+        self.pool.paging.read_cache.take();
+        *self.pool.paging.read_cache_bytes.get_mut() = 0;
     }
 
     /// Whether blocking reads have loaded as much as one turn may. This differs between members. It may decide where a command or
     /// query pauses, but never its result.
     #[inline]
     pub fn should_pause(&self) -> bool {
-        self.tray.paging.loan_bytes.load(Ordering::Relaxed) >= LOAN_BYTES_MAX
+        self.pool.paging.read_cache_bytes.load(Ordering::Relaxed) >= READ_CACHE_BYTES_MAX
     }
 
     /// Frees the loans if they would make the next reader pause. Returns true in that case.
     #[inline]
-    pub fn trim_loans(&mut self) -> bool {
+    pub fn trim_read_cache(&mut self) -> bool {
         let is_full = self.should_pause();
         if is_full {
-            self.return_loans();
+            self.clear_read_cache();
         }
         is_full
     }
 
-    /// From now on, away leaves are read from this checkpoint.
-    pub fn shelve(&mut self, id: PartId, fetch: Arc<dyn Fetch>) {
-        self.tray.paging = Paging::new(id, Some(fetch), self.away());
+    /// Sets the checkpoint reader for evicted leaves.
+    pub fn attach(&mut self, id: PartId, reader: Arc<dyn LeafReader>) {
+        self.pool.paging = Paging::new(id, Some(reader), self.evicted_count());
     }
 
-    pub(crate) fn is_shelved(&self) -> bool {
-        self.tray.paging.fetch.is_some()
+    pub(crate) fn is_attached(&self) -> bool {
+        self.pool.paging.reader.is_some()
     }
 
-    /// Puts a leaf that was read in its place. Returns false if the table no longer has that leaf on disk.
-    pub(crate) fn bring(&mut self, away: Away, image: Image, key: &mut Vec<u8>) -> bool {
+    /// Replaces an evicted leaf with its loaded page. Returns false if the table no longer refers to `leaf_ref`.
+    pub(crate) fn install_leaf(&mut self, leaf_ref: LeafRef, image: LeafImage, key: &mut Vec<u8>) -> bool {
         image.first_key().copy_to(key);
-        let leaf = &mut self.node_from_mut(key, FIRST)[0];
-        let is_away = matches!(leaf, Leaf::Away(found) if *found == away);
-        if is_away {
-            *leaf = Leaf::new(image.0, FIRST);
-            self.tray.paging.away -= 1;
+        let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
+        let is_evicted = matches!(leaf, Leaf::Evicted(current) if *current == leaf_ref);
+        if is_evicted {
+            *leaf = Leaf::new(image.0, FIRST_GENERATION);
+            self.pool.paging.evicted_count -= 1;
         }
-        is_away
+        is_evicted
     }
 
-    /// The leaf of the index that has this first key and home, unless it has changed after generation `saved`.
-    pub(crate) fn find_saved(&self, key: &[u8], home: Home, saved: u32) -> Claim {
-        match &self.node_from(key).0[0] {
-            Leaf::Away(away) if away.home == home => {
-                Claim::Away(Want { id: self.tray.paging.id, away: *away })
+    /// Looks up the leaf with this first key and location. It is superseded if it has changed after `saved_generation`.
+    pub(crate) fn find_saved(&self, key: &[u8], location: Location, saved_generation: u32) -> SavedLeaf {
+        match &self.leaves_from(key).0[0] {
+            Leaf::Evicted(leaf_ref) if leaf_ref.location == location => {
+                SavedLeaf::Evicted(LeafRequest { id: self.pool.paging.id, leaf_ref: *leaf_ref })
             }
             // If the leaf was removed, `key` leads to a neighbour.
-            Leaf::Here(Resident { page, generation, .. })
-                if (*generation <= saved || planted::is(Bug::MoveChangedLeaf))
-                    && View(page).count() > 0
-                    && View(page).key(0) == *key =>
+            Leaf::Resident(ResidentLeaf { page, generation, .. })
+                if (*generation <= saved_generation || planted::is(Bug::MoveChangedLeaf))
+                    && PageView(page).count() > 0
+                    && PageView(page).key(0) == *key =>
             {
-                Claim::Here(Image(page.clone()))
+                SavedLeaf::Resident(LeafImage(page.clone()))
             }
-            _ => Claim::Gone,
+            _ => SavedLeaf::Superseded,
         }
     }
 
     /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete, because that checkpoint moves it.
-    pub(crate) fn hold(&mut self, key: &[u8], generation: u32) {
-        if self.is_shelved()
-            && let Leaf::Here(resident) = &mut self.node_from_mut(key, generation)[0]
+    pub(crate) fn pin(&mut self, key: &[u8], generation: u32) {
+        if self.is_attached()
+            && let Leaf::Resident(resident) = &mut self.leaves_from_mut(key, generation)[0]
         {
             resident.generation = resident.generation.max(generation);
         }
     }
 
     /// Makes the next checkpoint write the leaf of `key` again.
-    pub(crate) fn rewrite(&mut self, key: &[u8]) {
-        let mut tray = std::mem::take(&mut self.tray);
-        let generation = tray.changes.generation;
-        tray.touch(&mut self.node_from_mut(key, generation)[0], false);
-        self.tray = tray;
+    pub(crate) fn mark_for_rewrite(&mut self, key: &[u8]) {
+        let mut pool = std::mem::take(&mut self.pool);
+        let generation = pool.changes.generation;
+        pool.mark_dirty(&mut self.leaves_from_mut(key, generation)[0], false);
+        self.pool = pool;
     }
 
-    /// Passes the leaves of one inner node, from `key` on. A leaf that has not changed after generation `saved` leaves memory,
-    /// unless it was used since the last pass. Returns the next node's key.
+    /// Runs CLOCK eviction over the leaves of one inner node, from `key` on. Evicts each leaf that is unchanged after
+    /// `saved_generation` and unused since the last pass. Returns the key at which the next node starts.
     pub(crate) fn evict_from(
         &mut self,
         key: &[u8],
-        saved: u32,
-        mut entry_of: impl FnMut(Key<'_>) -> Option<Away>,
+        saved_generation: u32,
+        mut lookup: impl FnMut(Key<'_>) -> Option<LeafRef>,
     ) -> Option<Vec<u8>> {
-        let (leaves, next) = self.node_from(key);
+        let (leaves, next) = self.leaves_from(key);
         let (next, mut victims) = (next.map(<[u8]>::to_vec), Vec::new());
-        for (at, leaf) in leaves.iter().enumerate().filter_map(|(at, leaf)| Some((at, leaf.resident()?))) {
+        for (index, leaf) in
+            leaves.iter().enumerate().filter_map(|(index, leaf)| Some((index, leaf.resident()?)))
+        {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
-            } else if leaf.generation <= saved || planted::is(Bug::EvictChanged) {
-                super::fetch(leaf.page.as_ptr());
-                victims.push(at);
+            } else if leaf.generation <= saved_generation || planted::is(Bug::EvictChanged) {
+                super::prefetch_line(leaf.page.as_ptr());
+                victims.push(index);
             }
         }
         if !victims.is_empty() {
-            let (leaves, mut evicted, mut shared) = (self.node_from_mut(key, FIRST), 0, 0);
-            for at in victims {
-                let page = leaves[at].here().map(|page| View(page)).filter(|page| page.count() > 0);
-                if let Some(away) = page.and_then(|page| entry_of(page.key(0))) {
-                    shared += leaves[at]
-                        .here()
+            let (leaves, mut evicted, mut shared) = (self.leaves_from_mut(key, FIRST_GENERATION), 0, 0);
+            for index in victims {
+                let page =
+                    leaves[index].resident_page().map(|page| PageView(page)).filter(|page| page.count() > 0);
+                if let Some(leaf_ref) = page.and_then(|page| lookup(page.key(0))) {
+                    shared += leaves[index]
+                        .resident_page()
                         .filter(|page| Arc::strong_count(page) > 1)
                         .map_or(0, |page| page.len());
-                    leaves[at] = Leaf::Away(away);
+                    leaves[index] = Leaf::Evicted(leaf_ref);
                     evicted += 1;
                 }
             }
-            self.tray.paging.away += evicted;
-            self.tray.superseded += shared as u64;
+            self.pool.paging.evicted_count += evicted;
+            self.pool.superseded_bytes += shared as u64;
         }
         next
     }
 
-    /// Like `node_from`, for changes that leave the records as they are. They give a leaf at most this generation.
-    fn node_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
+    /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a leaf's generation up to
+    /// `generation`.
+    fn leaves_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => return std::slice::from_mut(leaf),
             Node::Inner(inner) => Arc::make_mut(inner),
         };
         loop {
-            let at = node.find(key);
-            node.changed = node.changed.max(generation);
+            let index = node.find(key);
+            node.max_generation = node.max_generation.max(generation);
             match &mut node.children {
-                Children::Leaves(leaves) => return &mut leaves[at..],
-                Children::Inners(inners) => node = Arc::make_mut(&mut inners[at]),
+                Children::Leaves(leaves) => return &mut leaves[index..],
+                Children::Inners(inners) => node = Arc::make_mut(&mut inners[index]),
             }
         }
     }

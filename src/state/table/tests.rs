@@ -9,24 +9,24 @@ use super::*;
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 type Records = std::vec::IntoIter<(Vec<u8>, Vec<u8>)>;
 
-fn check(table: &Table, model: &Model) {
+fn assert_matches_model(table: &Table, model: &Model) {
     assert_eq!(table.len(), model.len() as u64);
     let bytes: usize = model.iter().map(|(k, v)| k.len() + v.len()).sum();
     assert_eq!(table.bytes(), bytes as u64);
-    let up = table.ascend(Bound::Unbounded).map(|(k, v)| (k.to_vec(), v.to_vec()));
-    assert!(up.eq(model.iter().map(|(k, v)| (k.clone(), v.clone()))), "ascending");
-    let down = table.descend(Bound::Unbounded).map(|(k, v)| (k.to_vec(), v.to_vec()));
-    assert!(down.eq(model.iter().rev().map(|(k, v)| (k.clone(), v.clone()))), "descending");
-    let mut again = Table::new();
+    let ascending = table.ascend(Bound::Unbounded).map(|(k, v)| (k.to_vec(), v.to_vec()));
+    assert!(ascending.eq(model.iter().map(|(k, v)| (k.clone(), v.clone()))), "ascending");
+    let descending = table.descend(Bound::Unbounded).map(|(k, v)| (k.to_vec(), v.to_vec()));
+    assert!(descending.eq(model.iter().rev().map(|(k, v)| (k.clone(), v.clone()))), "descending");
+    let mut rebuilt = Table::new();
     model.iter().for_each(|(k, v)| {
-        again.put(TableKey::new(k).unwrap(), v);
+        rebuilt.put(TableKey::new(k).unwrap(), v);
     });
-    assert_eq!(table.digest(), again.digest(), "digest");
+    assert_eq!(table.digest(), rebuilt.digest(), "digest");
 }
 
 /// Keys of several kinds: dense, with long common prefixes, of very different lengths.
-fn key(rng: &mut Rng, space: u64) -> Vec<u8> {
-    let n = rng.below(space);
+fn random_key(rng: &mut Rng, key_space: u64) -> Vec<u8> {
+    let n = rng.below(key_space);
     match n % 5 {
         0 => n.to_be_bytes().to_vec(),
         1 => format!("/registry/pods/default/some-deployment-{n:08}").into_bytes(),
@@ -36,7 +36,7 @@ fn key(rng: &mut Rng, space: u64) -> Vec<u8> {
     }
 }
 
-fn value(rng: &mut Rng) -> Vec<u8> {
+fn random_value(rng: &mut Rng) -> Vec<u8> {
     let len = match rng.below(200) {
         0 => rng.below(200_000),
         1..=5 => rng.below(9_000),
@@ -46,43 +46,43 @@ fn value(rng: &mut Rng) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
-/// A wrong path would go unnoticed elsewhere, because the write then searches again.
+/// Other tests would miss a wrong cached path, because a write falls back to a normal search.
 #[test]
-fn foresee_finds_the_path_to_each_key_of_a_deep_table() {
+fn prefetch_finds_path_to_each_key_of_deep_table() {
     let (mut table, mut rng) = (Table::new(), Rng::new(1));
-    let key = |nth: u64| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
-    (0..20_000).for_each(|nth| assert!(!table.put(&key(nth), &[7; 200])));
+    let key = |index: u64| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+    (0..20_000).for_each(|index| assert!(!table.put(&key(index), &[7; 200])));
     let Node::Inner(root) = &table.root else { panic!("the table has one leaf") };
     assert!(matches!(root.children, inner::Children::Inners(_)), "the table has two levels");
-    for count in 0..=KEYS_AHEAD {
+    for count in 0..=PREFETCH_KEYS_MAX {
         let keys: Vec<_> = (0..count).map(|_| key(rng.below(20_000))).collect();
-        table.foresee(&keys);
+        table.prefetch_paths(&keys);
         for key in &keys {
-            assert!(table.foreseen(key).is_some(), "{key:?} of {count} keys");
+            assert!(table.cached_path(key).is_some(), "{key:?} of {count} keys");
         }
     }
 }
 
 #[test]
-fn a_table_does_what_a_btreemap_does() {
+fn table_behaves_like_btreemap() {
     for seed in 0..24 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());
-        let space = *rng.pick(&[40, 400, 20_000]);
+        let key_space = *rng.pick(&[40, 400, 20_000]);
         for round in 0..8 {
             // Rounds with mostly writes alternate with rounds with mostly removals, so that pages split and
             // merge.
-            let removes = if round % 2 == 0 { 0.2 } else { 0.8 };
-            for _ in 0..1_500 / KEYS_AHEAD {
-                let keys: [_; KEYS_AHEAD] = std::array::from_fn(|_| key(&mut rng, space));
+            let remove_rate = if round % 2 == 0 { 0.2 } else { 0.8 };
+            for _ in 0..1_500 / PREFETCH_KEYS_MAX {
+                let keys: [_; PREFETCH_KEYS_MAX] = std::array::from_fn(|_| random_key(&mut rng, key_space));
                 if rng.chance(0.5) {
-                    table.foresee(&keys); // Writes to earlier keys may change the path to a later one.
+                    table.prefetch_paths(&keys); // Writes to earlier keys may change the path to a later one.
                 }
                 for key in keys {
-                    if rng.chance(removes) {
+                    if rng.chance(remove_rate) {
                         assert_eq!(table.remove(&key), model.remove(&key).is_some());
                     } else {
-                        let value = value(&mut rng);
+                        let value = random_value(&mut rng);
                         assert_eq!(
                             table.put(TableKey::new(&key).unwrap(), &value),
                             model.insert(key, value).is_some()
@@ -90,23 +90,24 @@ fn a_table_does_what_a_btreemap_does() {
                     }
                 }
             }
-            check(&table, &model);
+            assert_matches_model(&table, &model);
             for _ in 0..200 {
-                let key = key(&mut rng, space);
-                table.foresee(&[key.clone(), Vec::new(), vec![0xff; 300]]);
+                let key = random_key(&mut rng, key_space);
+                table.prefetch_paths(&[key.clone(), Vec::new(), vec![0xff; 300]]);
                 assert_eq!(table.get(&key), model.get(&key).map(Vec::as_slice));
-                let below = model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
-                assert_eq!(table.rank(&key), below as u64);
+                let expected_rank =
+                    model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
+                assert_eq!(table.rank(&key), expected_rank as u64);
                 let first = table.first_from(&key).map(|(k, v)| (k.to_vec(), v.to_vec()));
                 assert_eq!(first, model.range(key.clone()..).next().map(|(k, v)| (k.clone(), v.clone())));
                 for bound in [Bound::Included(key.as_slice()), Bound::Excluded(key.as_slice())] {
-                    let up = table.ascend(bound).take(5).map(|(k, _)| k.to_vec());
-                    assert!(up.eq(
+                    let ascending = table.ascend(bound).take(5).map(|(k, _)| k.to_vec());
+                    assert!(ascending.eq(
                         model.range::<[u8], _>((bound, Bound::Unbounded)).take(5).map(|(k, _)| k.clone())
                     ));
-                    let down = table.descend(bound).take(5).map(|(k, _)| k.to_vec());
+                    let descending = table.descend(bound).take(5).map(|(k, _)| k.to_vec());
                     let expected = model.range::<[u8], _>((Bound::Unbounded, bound)).rev();
-                    assert!(down.eq(expected.take(5).map(|(k, _)| k.clone())));
+                    assert!(descending.eq(expected.take(5).map(|(k, _)| k.clone())));
                 }
             }
         }
@@ -122,13 +123,13 @@ fn a_frozen_view_ignores_later_writes() {
     for seed in 0..8 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());
-        let mut views: Vec<(Frozen, Records)> = Vec::new();
+        let mut views: Vec<(FrozenTable, Records)> = Vec::new();
         for step in 0..20_000 {
-            let key = key(&mut rng, 3_000);
+            let key = random_key(&mut rng, 3_000);
             if rng.chance(0.3) {
                 assert_eq!(table.remove(&key), model.remove(&key).is_some());
             } else {
-                let value = value(&mut rng);
+                let value = random_value(&mut rng);
                 table.put(TableKey::new(&key).unwrap(), &value);
                 model.insert(key, value);
             }
@@ -150,32 +151,33 @@ fn a_frozen_view_ignores_later_writes() {
             assert!(frozen.next().is_none());
         }
         drop(views);
-        check(&table, &model);
+        assert_matches_model(&table, &model);
     }
 }
 
 #[test]
-fn a_record_derived_from_its_predecessor_is_placed_as_a_put_would_place_it() {
+fn put_with_behaves_like_put() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let (mut table, mut model) = (Table::new(), Model::new());
-        let mut views: Vec<(Frozen, Records)> = Vec::new();
-        let space = *rng.pick(&[3, 50, 4_000]);
+        let mut views: Vec<(FrozenTable, Records)> = Vec::new();
+        let key_space = *rng.pick(&[3, 50, 4_000]);
         let mut record = Vec::new();
         for step in 0..12_000u64 {
-            let key = key(&mut rng, space);
+            let key = random_key(&mut rng, key_space);
             // Mostly of the same size, so that records are overwritten in place, even where a frozen view still
             // shares the page.
-            let add = if rng.chance(0.7) { vec![step as u8; 20] } else { value(&mut rng) };
-            let mut seen = None;
-            table.put_over(TableKey::new(&key).unwrap(), &mut record, |before, record| {
-                seen = before.map(<[u8]>::to_vec);
+            let payload = if rng.chance(0.7) { vec![step as u8; 20] } else { random_value(&mut rng) };
+            let mut old_value = None;
+            table.put_with(TableKey::new(&key).unwrap(), &mut record, |previous, record| {
+                old_value = previous.map(<[u8]>::to_vec);
                 record.clear();
-                record.extend_from_slice(&add);
-                record.push(before.map_or(0, |before| before.len() as u8));
+                record.extend_from_slice(&payload);
+                record.push(previous.map_or(0, |previous| previous.len() as u8));
             });
-            let made = [add, vec![seen.as_ref().map_or(0, |before| before.len() as u8)]].concat();
-            assert_eq!(seen, model.insert(key.clone(), made), "seed {seed} step {step}");
+            let new_value =
+                [payload, vec![old_value.as_ref().map_or(0, |previous| previous.len() as u8)]].concat();
+            assert_eq!(old_value, model.insert(key.clone(), new_value), "seed {seed} step {step}");
             if rng.chance(0.2) {
                 assert!(table.remove(&key) && model.remove(&key).is_some());
             }
@@ -194,7 +196,7 @@ fn a_record_derived_from_its_predecessor_is_placed_as_a_put_would_place_it() {
             assert!(frozen.next().is_none());
         }
         drop(views);
-        check(&table, &model);
+        assert_matches_model(&table, &model);
     }
 }
 
@@ -206,9 +208,9 @@ fn a_page_is_released_once_it_is_read() {
     }
     let first = |table: &Table| match &table.root {
         Node::Inner(inner) => match &inner.children {
-            Children::Leaves(pages) => Arc::downgrade(pages[0].here().unwrap()),
+            Children::Leaves(pages) => Arc::downgrade(pages[0].resident_page().unwrap()),
             Children::Inners(inners) => match &inners[0].children {
-                Children::Leaves(pages) => Arc::downgrade(pages[0].here().unwrap()),
+                Children::Leaves(pages) => Arc::downgrade(pages[0].resident_page().unwrap()),
                 Children::Inners(_) => panic!("higher than expected"),
             },
         },
@@ -232,16 +234,16 @@ fn ascending_keys_fill_their_pages() {
     }
     let Node::Inner(root) = &table.root else { panic!("one page") };
     let (mut pages, mut bytes) = (0, 0);
-    let mut add = |inner: &Inner| match &inner.children {
+    let mut count_pages = |inner: &Inner| match &inner.children {
         Children::Leaves(leaves) => leaves.iter().for_each(|page| {
             pages += 1;
-            bytes += page.here().unwrap().len();
+            bytes += page.resident_page().unwrap().len();
         }),
         Children::Inners(_) => panic!("higher than expected"),
     };
     match &root.children {
-        Children::Inners(inners) => inners.iter().for_each(|inner| add(inner)),
-        Children::Leaves(_) => add(root),
+        Children::Inners(inners) => inners.iter().for_each(|inner| count_pages(inner)),
+        Children::Leaves(_) => count_pages(root),
     }
     assert!(bytes < 100_000 * 60, "{bytes} bytes in {pages} pages");
 }
@@ -252,7 +254,7 @@ fn sorted_records_load_into_the_same_table() {
     for size in [0, 1, 2, 100, 30_000] {
         let (mut table, mut model) = (Table::new(), Model::new());
         for _ in 0..size {
-            let (key, value) = (key(&mut rng, 100_000), value(&mut rng));
+            let (key, value) = (random_key(&mut rng, 100_000), random_value(&mut rng));
             table.put(TableKey::new(&key).unwrap(), &value);
             model.insert(key, value);
         }
@@ -262,18 +264,18 @@ fn sorted_records_load_into_the_same_table() {
         }
         let mut loaded = builder.finish();
         assert_eq!(loaded.digest(), table.digest());
-        check(&loaded, &model);
+        assert_matches_model(&loaded, &model);
         for _ in 0..2_000 {
-            let (key, value) = (key(&mut rng, 100_000), value(&mut rng));
+            let (key, value) = (random_key(&mut rng, 100_000), random_value(&mut rng));
             loaded.put(TableKey::new(&key).unwrap(), &value);
             model.insert(key, value);
         }
-        check(&loaded, &model);
+        assert_matches_model(&loaded, &model);
     }
     let mut builder = Builder::new();
     builder.push(b"b", b"").unwrap();
-    assert_eq!(builder.push(b"b", b""), Err(OutOfOrder { at: 1 }));
-    assert_eq!(builder.push(b"a", b""), Err(OutOfOrder { at: 1 }));
+    assert_eq!(builder.push(b"b", b""), Err(OutOfOrder { index: 1 }));
+    assert_eq!(builder.push(b"a", b""), Err(OutOfOrder { index: 1 }));
 }
 
 proptest! {
@@ -284,10 +286,10 @@ proptest! {
             table.put(TableKey::new(key.as_bytes()).unwrap(), &[*value]);
         }
         for (key, _) in table.ascend(Bound::Unbounded) {
-            let whole = key.to_vec();
-            prop_assert_eq!(key.order(probe.as_bytes()), whole.as_slice().cmp(probe.as_bytes()));
-            prop_assert_eq!(key.starts_with(probe.as_bytes()), whole.starts_with(probe.as_bytes()));
-            prop_assert_eq!(key == *probe.as_bytes(), whole == probe.as_bytes());
+            let key_bytes = key.to_vec();
+            prop_assert_eq!(key.compare(probe.as_bytes()), key_bytes.as_slice().cmp(probe.as_bytes()));
+            prop_assert_eq!(key.starts_with(probe.as_bytes()), key_bytes.starts_with(probe.as_bytes()));
+            prop_assert_eq!(key == *probe.as_bytes(), key_bytes == probe.as_bytes());
         }
         prop_assert_eq!(table.get(probe.as_bytes()).is_some(), records.contains_key(&probe));
     }

@@ -1,12 +1,13 @@
-//! `quorate consul agent`: runs a server or a client agent in Consul's place, with Consul's own flags and agent files.
+//! `quorate consul agent` runs a server or a client agent as a drop-in replacement for Consul, with Consul's flags and
+//! configuration files.
 //!
-//! | file | owns |
+//! | module | purpose |
 //! |---|---|
 //! | `raw_settings` | reads the command line and the files |
-//! | `keys` | the table: what each key sets |
-//! | `settings` | converts them into a configuration |
-//! | `tls` | the same for certificates |
-//! | `register` | the services and checks that the files of a server define |
+//! | `keys` | lists each key and its effect |
+//! | `settings` | converts the settings into a configuration |
+//! | `tls` | converts the TLS settings |
+//! | `register` | registers the services and checks from a server's configuration files |
 //! | `client` | the client agent |
 
 mod client;
@@ -19,8 +20,8 @@ mod tls;
 use keys::KEYS;
 use quorate_doors::consul::VERSION;
 use quorate_drive as drive;
-use raw_settings::Stop;
-use settings::{Plan, Settings};
+use raw_settings::EarlyExit;
+use settings::{Settings, StartupPlan};
 use std::os::unix::fs::DirBuilderExt;
 
 use crate::tools::serve;
@@ -38,92 +39,102 @@ pub fn run(args: &[String]) -> Result<(), String> {
                 .into());
         }
     };
-    let (settings, warnings) = match read(flags) {
-        Ok(read) => read,
-        Err(Stop::Help) => {
+    let (settings, warnings) = match read_settings(flags) {
+        Ok(parsed) => parsed,
+        Err(EarlyExit::Help) => {
             print!("{}", help());
             return Ok(());
         }
-        Err(Stop::Refused(why)) => return Err(why),
+        Err(EarlyExit::Invalid(error)) => return Err(error),
     };
     let flags = flags.to_vec();
-    let reread =
-        move || read(&flags).map_err(|stop| if let Stop::Refused(why) = stop { why } else { help() });
+    let reload_settings = move || {
+        read_settings(&flags)
+            .map_err(|exit| if let EarlyExit::Invalid(error) = exit { error } else { help() })
+    };
     if !settings.is_server && !settings.is_dev {
-        let plan = client::Plan::of(settings, warnings)?;
-        serve::log(plan.log);
+        let plan = client::AgentConfig::from_settings(settings, warnings)?;
+        serve::init_logging(plan.log_level);
         plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         return client::run(
             plan,
-            Box::new(move || reread().and_then(|(settings, warnings)| client::Plan::of(settings, warnings))),
+            Box::new(move || {
+                reload_settings()
+                    .and_then(|(settings, warnings)| client::AgentConfig::from_settings(settings, warnings))
+            }),
         );
     }
     drive::use_huge_pages();
-    let mut plan = plan(settings, warnings)?;
-    serve::log(plan.config.log);
+    let mut plan = build_plan(settings, warnings)?;
+    serve::init_logging(plan.config.log);
     for warning in &plan.warnings {
         tracing::warn!("{warning}");
     }
-    if plan.forgets {
+    if plan.is_ephemeral {
         // This fails if another user has prepared the directory.
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data);
-        created.map_err(|error| format!("cannot create {}: {error}", plan.config.data.display()))?;
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
+        created.map_err(|error| format!("cannot create {}: {error}", plan.config.data_dir.display()))?;
     }
-    settle(&mut plan)?;
+    prepare_data_dir(&mut plan)?;
     let secrets = plan.config.doors.consul.secrets.clone();
-    let (registrar, token) = (register::begin(plan.at, secrets.admin, plan.definitions), secrets.default);
+    let (registrar, token) =
+        (register::start(plan.endpoint, secrets.admin, plan.definitions), secrets.default);
     let reload = move || {
-        let (settings, warnings) = reread()?;
-        let plan = self::plan(settings, warnings)?;
+        let (settings, warnings) = reload_settings()?;
+        let plan = self::build_plan(settings, warnings)?;
         token.set(&plan.config.doors.consul.secrets.default.get());
         registrar.send(plan.definitions).map_err(|_| "there is no HTTP port to register services".to_owned())
     };
-    let data = plan.config.data.clone();
-    let ended = drive::serve_with(plan.config, None, Some(drive::Reloader::new(Vec::new(), reload)))
-        .map_err(|why| why.to_string());
-    if plan.forgets {
-        let _ = std::fs::remove_dir_all(data);
+    let data_dir = plan.config.data_dir.clone();
+    let result = drive::serve_with(plan.config, None, Some(drive::Reloader::new(Vec::new(), reload)))
+        .map_err(|error| error.to_string());
+    if plan.is_ephemeral {
+        let _ = std::fs::remove_dir_all(data_dir);
     }
-    ended
+    result
 }
 
-/// Returns the settings, and warnings about those without an effect.
-fn read(flags: &[String]) -> Result<(Settings, Vec<String>), Stop> {
+/// Returns the settings, and a warning for each setting that has no effect.
+fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>), EarlyExit> {
     let mut settings = Settings::default();
-    let warnings = raw_settings::read(flags)?.apply(&mut settings).map_err(Stop::Refused)?;
+    let warnings = raw_settings::read(flags)?.apply(&mut settings).map_err(EarlyExit::Invalid)?;
     Ok((settings, warnings))
 }
 
-fn plan(settings: Settings, mut warnings: Vec<String>) -> Result<Plan, String> {
-    let more = settings.more.as_deref().map(|file| serve::keys_in(file, "-quorate-config")).transpose()?;
+fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan, String> {
+    let extra_args = settings
+        .extra_config
+        .as_deref()
+        .map(|file| serve::read_args_file(file, "-quorate-config"))
+        .transpose()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut plan = settings.plan(more.unwrap_or_default(), cores)?;
+    let mut plan = settings.into_plan(extra_args.unwrap_or_default(), cores)?;
     warnings.append(&mut plan.warnings);
-    Ok(Plan { warnings, ..plan })
+    Ok(StartupPlan { warnings, ..plan })
 }
 
 /// Makes sure that the data directory belongs to this server. Formats an empty one.
-fn settle(plan: &mut Plan) -> Result<(), String> {
-    let data = plan.config.data.clone();
-    if serve::has_owner(&mut plan.config)? {
+fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
+    let data_dir = plan.config.data_dir.clone();
+    if serve::load_owner(&mut plan.config)? {
         return Ok(());
     }
-    if data.join("raft").is_dir() || data.join("serf").is_dir() {
-        let shown = data.display();
+    if data_dir.join("raft").is_dir() || data_dir.join("serf").is_dir() {
+        let path = data_dir.display();
         return Err(format!(
-            "{shown} holds data that Consul wrote, so the server will not start there. While Consul still runs, run `consul \
+            "{path} holds data that Consul wrote, so the server will not start there. While Consul still runs, run `consul \
              snapshot save FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
         ));
     }
-    let (cluster, _) = drive::format(&plan.config, false).map_err(|why| why.to_string())?;
-    tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data.display());
+    let (cluster, _) = drive::format(&plan.config, false).map_err(|error| error.to_string())?;
+    tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data_dir.display());
     Ok(())
 }
 
 fn help() -> String {
-    let flags = |wanted: fn(&keys::Effect) -> bool| {
-        let all = KEYS.iter().filter(|key| wanted(&key.effect));
-        let names = all.map(|key| match (key.path, key.flag) {
+    let flags = |matches: fn(&keys::Effect) -> bool| {
+        let matching = KEYS.iter().filter(|key| matches(&key.effect));
+        let names = matching.map(|key| match (key.path, key.flag) {
             (path, "") => format!("  {path}\n"),
             ("", flag) => format!("  -{flag}\n"),
             (path, flag) => format!("  -{flag}, {path}\n"),
@@ -135,7 +146,7 @@ fn help() -> String {
          These are supported, as flags or in files:\n{}\nThese are refused, with an error that names an alternative:\n\
          {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
          of `quorate serve`.\n",
-        flags(|effect| matches!(effect, keys::Effect::Sets(_))),
-        flags(|effect| matches!(effect, keys::Effect::Refused(_)))
+        flags(|effect| matches!(effect, keys::Effect::Set(_))),
+        flags(|effect| matches!(effect, keys::Effect::Rejected(_)))
     )
 }

@@ -3,67 +3,68 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use quorate_base::keys::{Listen, per_address};
-use quorate_base::span;
-use quorate_base::sum::hash128;
-use quorate_doors::consul::{IN_TLS, LISTENER, datacenters};
+use quorate_base::checksum::hash128;
+use quorate_base::keys::{Listen, default_conns_per_address};
+use quorate_base::parse_duration;
+use quorate_doors::consul::{LISTENER, TLS_LISTENER, datacenters};
 use quorate_doors::native;
-use quorate_drive::config::{self, ByHost, Clients, Config};
+use quorate_drive::config::{self, ClientAuth, Config, HostTls};
 use serde_json::{Map, Value};
 
-use super::register::{Definition, Place};
-use super::tls::Tls;
+use super::register::{Definition, Endpoint};
+use super::tls::TlsSettings;
 
-/// The values as given; empty or `None` if left out.
+/// The values of Consul's settings, before validation. Omitted settings keep their defaults.
 pub struct Settings {
     pub is_server: bool,
     pub is_dev: bool,
-    pub data: String,
+    pub data_dir: String,
     pub name: String,
-    pub client: String,
-    pub bind: String,
-    pub advertise: String,
-    pub http: i64,
-    pub https: i64,
-    pub dns: i64,
-    pub http_at: String,
-    pub https_at: String,
-    pub dns_at: String,
+    pub client_addr: String,
+    pub bind_addr: String,
+    pub advertise_addr: String,
+    pub http_port: i64,
+    pub https_port: i64,
+    pub dns_port: i64,
+    pub http_addr: String,
+    pub https_addr: String,
+    pub dns_addr: String,
     pub recursors: Vec<String>,
-    pub tls: Tls,
+    pub tls: TlsSettings,
     /// The expected number of servers.
-    pub servers: i64,
-    pub log: String,
-    /// The maximum number of connections from one address; -1: the default.
-    pub per_address: i64,
-    pub scripts: bool,
+    pub bootstrap_expect: i64,
+    pub raw_log_level: String,
+    /// The maximum number of connections from one address, or -1 for the default.
+    pub conns_per_address: i64,
+    pub allows_scripts: bool,
     pub has_acl: bool,
-    pub policy: String,
-    /// Secrets of two tokens: the management token, and the default for requests that have none.
-    pub management: String,
-    pub token: String,
-    /// The token of a client agent's own calls.
+    pub default_policy: String,
+    /// The secret of the initial management token.
+    pub management_token: String,
+    /// The secret of the token used for requests that carry none.
+    pub default_token: String,
+    /// The token for a client agent's own requests.
     pub agent_token: String,
     pub datacenter: String,
     /// The servers of other datacenters, as `NAME=ADDRESS`.
     pub datacenters: Vec<String>,
     pub id: Option<String>,
     pub meta: Map<String, Value>,
-    /// The servers that a client agent knows at first.
+    /// The initial server list of a client agent.
     pub join: Vec<String>,
-    pub local_scripts: bool,
+    pub allows_local_scripts: bool,
     pub leaves_on_terminate: bool,
-    pub stays_on_interrupt: bool,
+    pub skip_leave_on_interrupt: bool,
     pub only_passing: bool,
-    pub truncates: bool,
+    pub enable_truncate: bool,
     pub node_ttl: Option<u32>,
     pub service_ttls: Vec<String>,
     pub definitions: Vec<Definition>,
     pub members: Vec<String>,
     /// The path of the file with the members' secret.
-    pub secret: String,
-    /// A file with more keys of `quorate serve`.
-    pub more: Option<PathBuf>,
+    pub peer_secret_file: String,
+    /// A file with additional `quorate serve` settings.
+    pub extra_config: Option<PathBuf>,
 }
 
 impl Default for Settings {
@@ -71,101 +72,101 @@ impl Default for Settings {
         Settings {
             is_server: false,
             is_dev: false,
-            data: String::new(),
+            data_dir: String::new(),
             name: String::new(),
-            client: "127.0.0.1".into(),
-            bind: String::new(),
-            advertise: String::new(),
-            http: 8500,
-            https: -1,
-            dns: 8600,
-            http_at: String::new(),
-            https_at: String::new(),
-            dns_at: String::new(),
+            client_addr: "127.0.0.1".into(),
+            bind_addr: String::new(),
+            advertise_addr: String::new(),
+            http_port: 8500,
+            https_port: -1,
+            dns_port: 8600,
+            http_addr: String::new(),
+            https_addr: String::new(),
+            dns_addr: String::new(),
             recursors: Vec::new(),
-            tls: Tls::default(),
-            servers: 0,
-            log: "info".into(),
-            per_address: -1,
-            scripts: false,
+            tls: TlsSettings::default(),
+            bootstrap_expect: 0,
+            raw_log_level: "info".into(),
+            conns_per_address: -1,
+            allows_scripts: false,
             has_acl: false,
-            policy: "allow".into(),
-            management: String::new(),
-            token: String::new(),
+            default_policy: "allow".into(),
+            management_token: String::new(),
+            default_token: String::new(),
             agent_token: String::new(),
-            datacenter: datacenters::DEFAULT.into(),
+            datacenter: datacenters::DEFAULT_NAME.into(),
             datacenters: Vec::new(),
             id: None,
             meta: Map::new(),
             join: Vec::new(),
-            local_scripts: false,
+            allows_local_scripts: false,
             leaves_on_terminate: true,
-            stays_on_interrupt: false,
+            skip_leave_on_interrupt: false,
             only_passing: false,
-            truncates: false,
+            enable_truncate: false,
             node_ttl: None,
             service_ttls: Vec::new(),
             definitions: Vec::new(),
             members: Vec::new(),
-            secret: String::new(),
-            more: None,
+            peer_secret_file: String::new(),
+            extra_config: None,
         }
     }
 }
 
-type Set = Result<(), String>;
+type SetResult = Result<(), String>;
 
-pub fn text(value: &Value, place: &mut String) -> Set {
-    *place = value.as_str().ok_or("is not a string")?.into();
+pub fn set_string(value: &Value, target: &mut String) -> SetResult {
+    *target = value.as_str().ok_or("is not a string")?.into();
     Ok(())
 }
 
-pub fn switch(value: &Value, place: &mut bool) -> Set {
+pub fn set_bool(value: &Value, target: &mut bool) -> SetResult {
     let raw = value.as_bool().or_else(|| value.as_str()?.parse().ok());
-    *place = raw.ok_or("is neither true nor false")?;
+    *target = raw.ok_or("is neither true nor false")?;
     Ok(())
 }
 
-pub fn number(value: &Value, place: &mut i64) -> Set {
+pub fn set_number(value: &Value, target: &mut i64) -> SetResult {
     let raw = value.as_i64().or_else(|| value.as_str()?.parse().ok());
-    *place = raw.ok_or("is not a number")?;
+    *target = raw.ok_or("is not a number")?;
     Ok(())
 }
 
-pub fn port(value: &Value, place: &mut i64) -> Set {
-    number(value, place)?;
-    if *place <= i64::from(u16::MAX) { Ok(()) } else { Err("is not a port".into()) }
+pub fn set_port(value: &Value, target: &mut i64) -> SetResult {
+    set_number(value, target)?;
+    if *target <= i64::from(u16::MAX) { Ok(()) } else { Err("is not a port".into()) }
 }
 
-/// On the command line the values are separated by commas.
-pub fn list(value: &Value, place: &mut Vec<String>) -> Set {
-    let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-    for one in all {
-        let one = one.as_str().ok_or("is not a list of strings")?;
-        place.extend(one.split(',').map(|one| one.trim().to_owned()));
+/// Appends a string or a list of strings to `target`, splitting each string at commas.
+pub fn append_list(value: &Value, target: &mut Vec<String>) -> SetResult {
+    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    for item in items {
+        let item = item.as_str().ok_or("is not a list of strings")?;
+        target.extend(item.split(',').map(|item| item.trim().to_owned()));
     }
     Ok(())
 }
 
-fn seconds(value: &Value) -> Result<u32, String> {
-    let span = span(value.as_str().ok_or("is not a duration, such as 10s")?)?;
-    Ok((span.0 / 1_000_000_000) as u32)
+fn parse_seconds(value: &Value) -> Result<u32, String> {
+    let duration = parse_duration(value.as_str().ok_or("is not a duration, such as 10s")?)?;
+    Ok((duration.0 / 1_000_000_000) as u32)
 }
 
 impl Settings {
-    pub fn node_ttl(&mut self, value: &Value) -> Set {
-        self.node_ttl = Some(seconds(value)?);
+    pub fn set_node_ttl(&mut self, value: &Value) -> SetResult {
+        self.node_ttl = Some(parse_seconds(value)?);
         Ok(())
     }
 
-    pub fn service_ttl(&mut self, value: &Value) -> Set {
+    pub fn set_service_ttl(&mut self, value: &Value) -> SetResult {
         for (name, ttl) in value.as_object().ok_or("is not an object")? {
-            self.service_ttls.push(format!("{name}={}", seconds(ttl)?));
+            self.service_ttls.push(format!("{name}={}", parse_seconds(ttl)?));
         }
         Ok(())
     }
 
-    pub fn node_id(&mut self, value: &Value) -> Set {
+    pub fn set_node_id(&mut self, value: &Value) -> SetResult {
         let id = value.as_str().ok_or("is not a string")?.to_ascii_lowercase();
         let is_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12])
             && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
@@ -174,7 +175,7 @@ impl Settings {
     }
 
     /// Takes an object, or `KEY:VALUE` from the command line.
-    pub fn node_meta(&mut self, value: &Value) -> Set {
+    pub fn set_node_meta(&mut self, value: &Value) -> SetResult {
         if let Some(pair) = value.as_str() {
             let (key, value) = pair.split_once(':').unwrap_or((pair, ""));
             self.meta.insert(key.into(), value.into());
@@ -188,30 +189,30 @@ impl Settings {
     }
 
     /// Takes an object with the addresses for each name, or `NAME=ADDRESS,...` from the command line.
-    pub fn datacenters(&mut self, value: &Value) -> Set {
-        let Some(all) = value.as_object() else { return list(value, &mut self.datacenters) };
-        for (name, addresses) in all {
-            let mut own = Vec::new();
-            list(addresses, &mut own)?;
-            self.datacenters.extend(own.iter().map(|address| format!("{name}={address}")));
+    pub fn add_datacenters(&mut self, value: &Value) -> SetResult {
+        let Some(items) = value.as_object() else { return append_list(value, &mut self.datacenters) };
+        for (name, addresses) in items {
+            let mut parsed = Vec::new();
+            append_list(addresses, &mut parsed)?;
+            self.datacenters.extend(parsed.iter().map(|address| format!("{name}={address}")));
         }
         Ok(())
     }
 
     pub fn log_level(&self) -> String {
-        Some(self.log.to_ascii_lowercase()).filter(|level| level != "err").unwrap_or("error".into())
+        Some(self.raw_log_level.to_ascii_lowercase()).filter(|level| level != "err").unwrap_or("error".into())
     }
 
-    /// Verifies the certificates of clients and of servers.
-    pub fn verify_all(&mut self, name: &'static str, value: &Value) -> Set {
-        self.tls.usual.verify(value)?;
-        self.tls.guard_servers(name, value)
+    /// Sets a `verify_incoming` key that covers both HTTPS clients and connections between servers.
+    pub fn set_verify_incoming(&mut self, name: &'static str, value: &Value) -> SetResult {
+        self.tls.defaults.set_verify_incoming(value)?;
+        self.tls.require_server_tls(name, value)
     }
 
     /// Adds one service or check, or a list of them.
-    pub fn define(&mut self, value: &Value, is_service: bool) -> Set {
-        let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        for body in all {
+    pub fn add_definitions(&mut self, value: &Value, is_service: bool) -> SetResult {
+        let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+        for body in items {
             let token = body.as_object().ok_or("is not an object")?.get("token").and_then(Value::as_str);
             let path = if is_service { "/v1/agent/service/register" } else { "/v1/agent/check/register" };
             self.definitions.push(Definition {
@@ -223,12 +224,13 @@ impl Settings {
         Ok(())
     }
 
-    /// `own` is an address for this port only.
-    pub fn place(&self, own: &str, port: i64) -> Result<Listen, String> {
+    /// Returns the listen address for `port`. A non-empty `address` overrides `client_addr`. A port of 0 or less disables the
+    /// listener.
+    pub fn listen_address(&self, address: &str, port: i64) -> Result<Listen, String> {
         if port <= 0 {
             return Ok(Listen::Off);
         }
-        let raw = if own.is_empty() { &self.client } else { own };
+        let raw = if address.is_empty() { &self.client_addr } else { address };
         let first = raw.split_whitespace().next().unwrap_or_default();
         let ip = first.parse::<IpAddr>();
         let ip = ip
@@ -237,15 +239,15 @@ impl Settings {
     }
 
     /// The id of this server among the members, found by its address.
-    fn own_id(&self) -> Result<u8, String> {
-        let own = if self.advertise.is_empty() { &self.bind } else { &self.advertise };
+    fn local_member_id(&self) -> Result<u8, String> {
+        let own_host = if self.advertise_addr.is_empty() { &self.bind_addr } else { &self.advertise_addr };
         let is_own = |member: &&String| {
-            let host = member.split_once('=').and_then(|(_, at)| at.rsplit_once(':'));
-            host.is_some_and(|(host, _)| host.trim_matches(['[', ']']) == own)
+            let host = member.split_once('=').and_then(|(_, address)| address.rsplit_once(':'));
+            host.is_some_and(|(host, _)| host.trim_matches(['[', ']']) == own_host)
         };
-        let mut all = self.members.iter().filter(is_own);
-        match (all.next(), all.next()) {
-            (Some(one), None) => one.split('=').next().and_then(|id| id.parse().ok()),
+        let mut matching = self.members.iter().filter(is_own);
+        match (matching.next(), matching.next()) {
+            (Some(member), None) => member.split('=').next().and_then(|id| id.parse().ok()),
             _ => None,
         }
         .ok_or_else(|| {
@@ -256,63 +258,69 @@ impl Settings {
     }
 }
 
-/// All that is needed to start a server.
-pub struct Plan {
+/// Everything needed to start a server.
+pub struct StartupPlan {
     pub config: Config,
-    /// The address for Consul's clients.
-    pub at: Option<Place>,
+    /// The endpoint of the plaintext HTTP API, through which `definitions` are registered.
+    pub endpoint: Option<Endpoint>,
     pub definitions: Vec<Definition>,
     /// The data directory is removed when the process ends.
-    pub forgets: bool,
+    pub is_ephemeral: bool,
     pub warnings: Vec<String>,
 }
 
 impl Settings {
-    /// Checks the settings like `quorate serve`. `more` are the keys of an additional file.
-    pub fn plan(mut self, more: config::Args, cores: usize) -> Result<Plan, String> {
-        let forgets = self.data.is_empty() && self.is_dev;
-        if forgets {
+    /// Converts the settings and validates them as `quorate serve` does. `extra_args` holds the settings from `-quorate-config`.
+    pub fn into_plan(mut self, extra_args: config::Args, cores: usize) -> Result<StartupPlan, String> {
+        let is_ephemeral = self.data_dir.is_empty() && self.is_dev;
+        if is_ephemeral {
             let name = format!("quorate-consul-{:016x}", quorate_drive::random());
-            self.data = std::env::temp_dir().join(name).display().to_string();
+            self.data_dir = std::env::temp_dir().join(name).display().to_string();
         }
-        if self.data.is_empty() {
+        if self.data_dir.is_empty() {
             return Err("data_dir cannot be empty".into());
         }
-        let mut keys = config::Args::default();
+        let mut args = config::Args::default();
         if !self.members.is_empty() {
-            keys.node = Some(more.node.map_or_else(|| self.own_id(), Ok)?);
+            args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
             self.members.sort();
             // All founders derive the same id independently.
-            keys.cluster = Some(format!("{:032x}", hash128(self.members.join("\n").as_bytes()).max(1)));
-            keys.members = Some(std::mem::take(&mut self.members));
-        } else if self.servers > 1 {
+            args.cluster = Some(format!("{:032x}", hash128(self.members.join("\n").as_bytes()).max(1)));
+            args.members = Some(std::mem::take(&mut self.members));
+        } else if self.bootstrap_expect > 1 {
             return Err(format!(
                 "bootstrap_expect is {}, and servers do not find each other by gossip here: name all of them on each, with \
                  -members 1=ADDRESS:8300,2=ADDRESS:8300 and so on",
-                self.servers
+                self.bootstrap_expect
             ));
         }
-        let has_own_tls = more.tls_cert.is_some();
-        if let Some(key) = self.tls.guards_servers.filter(|_| keys.members.is_some() && !has_own_tls) {
+        let has_own_tls = extra_args.tls_cert.is_some();
+        if let Some(key) = self.tls.server_tls_setting.filter(|_| args.members.is_some() && !has_own_tls) {
             return Err(format!(
                 "{key} is refused: it would not encrypt the traffic between servers. Issue each server a certificate with the \
                  name node-ID.quorate, and name it in -quorate-config (tls-cert, tls-key, tls-ca); or remove this key, and \
                  authenticate the servers with -peer-secret"
             ));
         }
-        let socket = self.http_at.strip_prefix("unix://").filter(|_| self.http > 0).map(PathBuf::from);
-        let http = if socket.is_some() { Listen::Off } else { self.place(&self.http_at, self.http)? };
-        let (dns, mut warnings) = (self.place(&self.dns_at, self.dns)?, Vec::new());
-        let mut https = self.place(&self.https_at, self.https)?.at();
-        // Consul starts in this case, and fails every handshake.
-        if let Some(at) = https.take_if(|_| !has_own_tls && !self.tls.has_certificate()) {
+        let socket = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0).map(PathBuf::from);
+        let http = if socket.is_some() {
+            Listen::Off
+        } else {
+            self.listen_address(&self.http_addr, self.http_port)?
+        };
+        let (dns, mut warnings) = (self.listen_address(&self.dns_addr, self.dns_port)?, Vec::new());
+        let mut https = self.listen_address(&self.https_addr, self.https_port)?.address();
+        // Only warn, because Consul also starts without a certificate and then fails every handshake.
+        if let Some(address) = https.take_if(|_| !has_own_tls && !self.tls.has_certificate()) {
             warnings.push(format!(
-                "ports.https: nothing listens at {at}, because tls.defaults.cert_file is missing"
+                "ports.https: nothing listens at {address}, because tls.defaults.cert_file is missing"
             ));
         }
         // A server uses one certificate for all its ports.
-        let by_host = match https {
-            Some(_) if !has_own_tls => Some(ByHost { clients: Some(self.tls.paths()?), ..ByHost::default() }),
+        let host_tls = match https {
+            Some(_) if !has_own_tls => {
+                Some(HostTls { clients: Some(self.tls.https_options()?), ..HostTls::default() })
+            }
             _ => None,
         };
         if http == Listen::Off && socket.is_none() && !self.definitions.is_empty() {
@@ -325,75 +333,78 @@ impl Settings {
                 "retry_join has no effect on a server: there is no gossip; -members names the servers".into(),
             );
         }
-        if self.local_scripts && !self.scripts {
+        if self.allows_local_scripts && !self.allows_scripts {
             warnings.push("enable_local_script_checks has no effect on a server: enable_script_checks allows all scripts".into());
         }
-        keys.log = Some(self.log_level());
-        keys.data = Some(self.data.into());
-        keys.peer_secret = Some(self.secret).filter(|file| !file.is_empty()).map(PathBuf::from);
-        keys.plaintext = Some(true);
-        let consul = &mut keys.doors.consul;
+        args.log = Some(self.log_level());
+        args.data = Some(self.data_dir.into());
+        args.peer_secret = Some(self.peer_secret_file).filter(|file| !file.is_empty()).map(PathBuf::from);
+        args.plaintext = Some(true);
+        let consul = &mut args.doors.consul;
         consul.consul = Some(http);
         consul.consul_datacenter = Some(self.datacenter);
-        consul.consul_datacenters = Some(self.datacenters).filter(|all| !all.is_empty());
-        consul.consul_script_checks = Some(self.scripts);
-        let usual = https.map(per_address).filter(|most| *most > 0);
-        consul.consul_per_address = u32::try_from(self.per_address).ok().or(usual);
+        consul.consul_datacenters = Some(self.datacenters).filter(|items| !items.is_empty());
+        consul.consul_script_checks = Some(self.allows_scripts);
+        let defaults = https.map(default_conns_per_address).filter(|limit| *limit > 0);
+        consul.consul_per_address = u32::try_from(self.conns_per_address).ok().or(defaults);
         if has_own_tls {
             consul.consul_tls = https;
-            keys.tls_clients =
-                Some(if self.tls.verifies_clients() { Clients::Required } else { Clients::Optional });
+            args.tls_clients =
+                Some(if self.tls.verifies_clients() { ClientAuth::Required } else { ClientAuth::Optional });
         }
-        let consul = &mut keys.doors.consul;
+        let consul = &mut args.doors.consul;
         if self.has_acl {
             consul.consul_acl =
-                Some(self.policy.parse().map_err(|why| format!("acl.default_policy: {why}"))?);
+                Some(self.default_policy.parse().map_err(|error| format!("acl.default_policy: {error}"))?);
         }
-        let names = &mut keys.doors.consul_dns;
-        names.consul_dns = Some(dns);
-        names.consul_dns_only_passing = Some(self.only_passing);
-        names.consul_dns_truncate = Some(self.truncates);
-        names.consul_dns_node_ttl = self.node_ttl;
-        names.consul_dns_service_ttl = Some(self.service_ttls);
-        names.consul_dns_recursors = Some(self.recursors);
+        let dns_args = &mut args.doors.consul_dns;
+        dns_args.consul_dns = Some(dns);
+        dns_args.consul_dns_only_passing = Some(self.only_passing);
+        dns_args.consul_dns_truncate = Some(self.enable_truncate);
+        dns_args.consul_dns_node_ttl = self.node_ttl;
+        dns_args.consul_dns_service_ttl = Some(self.service_ttls);
+        dns_args.consul_dns_recursors = Some(self.recursors);
 
-        let (has_native, has_admin) = (more.doors.native.native.is_some(), more.admin.is_some());
-        let mut usual = config::Args::default();
-        usual.doors.zk.zk = Some(Listen::Off);
-        usual.doors.consul.consul_loopback_checks = Some(self.is_dev);
-        let mut config = keys.or(more).or(usual).check(cores).map_err(|why| why.to_string())?;
-        // Doors that were not requested do not listen: several Consul servers may run on one host.
-        config.listen.retain(|(by, _)| has_native || *by != native::LISTENER);
+        let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
+        let mut defaults = config::Args::default();
+        defaults.doors.zk.zk = Some(Listen::Off);
+        defaults.doors.consul.consul_loopback_checks = Some(self.is_dev);
+        let mut config = args.or(extra_args).or(defaults).check(cores).map_err(|error| error.to_string())?;
+        // Disable the listeners that were not requested, so that several servers can run on one host without port conflicts.
+        config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
         config.admin = config.admin.filter(|_| has_admin);
         config.listen_unix.extend(socket.clone().map(|path| (LISTENER, path)));
-        if by_host.is_some() {
-            config.listen.extend(https.map(|at| (IN_TLS, at)));
-            config.by_host = by_host;
+        if host_tls.is_some() {
+            config.listen.extend(https.map(|address| (TLS_LISTENER, address)));
+            config.host_tls = host_tls;
         }
         config.doors.consul.name = Some(self.name).filter(|name| !name.is_empty());
         (config.doors.consul.node_id, config.doors.consul.node_meta) = (self.id, self.meta);
-        config.doors.consul.secrets.default.set(&self.token);
+        config.doors.consul.secrets.default.set(&self.default_token);
         config.doors.consul_dns.token = config.doors.consul.secrets.default.clone();
-        let usual_token = if self.token.is_empty() { &self.management } else { &self.token };
-        self.definitions.iter_mut().filter(|one| one.token.is_empty()).for_each(|one| {
-            one.token.clone_from(usual_token);
+        let fallback_token =
+            if self.default_token.is_empty() { &self.management_token } else { &self.default_token };
+        self.definitions.iter_mut().filter(|definition| definition.token.is_empty()).for_each(|definition| {
+            definition.token.clone_from(fallback_token);
         });
         // Services come first, since a check may refer to one.
-        self.definitions.sort_by_key(|one| !one.path.contains("service"));
-        let in_clear = http.at().filter(|at| !at.ip().is_loopback() && !self.has_acl);
-        let by_anybody =
-            https.filter(|at| !at.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
-        let open = in_clear.or(by_anybody);
-        warnings
-            .extend(open.map(|at| format!("any client that reaches {at} can read and change everything")));
+        self.definitions.sort_by_key(|definition| !definition.path.contains("service"));
+        let public_http = http.address().filter(|address| !address.ip().is_loopback() && !self.has_acl);
+        let public_https = https
+            .filter(|address| !address.ip().is_loopback() && !self.has_acl && !self.tls.verifies_clients());
+        let public_address = public_http.or(public_https);
+        warnings.extend(
+            public_address
+                .map(|address| format!("any client that reaches {address} can read and change everything")),
+        );
         if self.has_acl {
-            config.doors.consul.secrets.management = self.management;
+            config.doors.consul.secrets.management = self.management_token;
         }
-        Ok(Plan {
+        Ok(StartupPlan {
             config,
-            at: socket.map(Place::Unix).or(http.at().map(Place::Tcp)),
+            endpoint: socket.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp)),
             definitions: self.definitions,
-            forgets,
+            is_ephemeral,
             warnings,
         })
     }

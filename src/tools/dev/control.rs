@@ -1,5 +1,5 @@
-//! How `quorate dev restart` talks to the running `quorate dev`: one line in each direction, over a socket in the cluster's
-//! directory.
+//! The control protocol between `quorate dev restart` and the running `quorate dev`. It exchanges one request line and one
+//! response line over a Unix socket in the cluster's directory.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -8,66 +8,66 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::tools::dev::at;
+use crate::tools::dev::path_error;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The path of a socket is limited to 108 bytes, and a directory's path may be longer. So the socket is opened through the
 /// directory's descriptor.
-fn socket(dir: &Path) -> Result<(File, PathBuf), String> {
-    let entry = File::open(dir).map_err(|e| at(dir, e))?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}/dev.socket", entry.as_raw_fd()));
-    Ok((entry, path))
+fn socket_path(dir: &Path) -> Result<(File, PathBuf), String> {
+    let dir_handle = File::open(dir).map_err(|e| path_error(dir, e))?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/dev.socket", dir_handle.as_raw_fd()));
+    Ok((dir_handle, path))
 }
 
-pub struct Control(UnixListener);
+pub struct ControlSocket(UnixListener);
 
-impl Control {
-    /// The caller holds the directory's lock, so an existing socket is left from a dead process.
-    pub fn open(dir: &Path) -> Result<Control, String> {
-        let (_entry, path) = socket(dir)?;
+impl ControlSocket {
+    /// Binds the control socket. The caller holds the directory's lock, so any existing socket is stale and is removed.
+    pub fn open(dir: &Path) -> Result<ControlSocket, String> {
+        let (_dir_handle, path) = socket_path(dir)?;
         let _ = std::fs::remove_file(&path);
-        let listener = UnixListener::bind(&path).map_err(|e| at(dir, e))?;
-        listener.set_nonblocking(true).map_err(|e| at(dir, e))?;
-        Ok(Control(listener))
+        let listener = UnixListener::bind(&path).map_err(|e| path_error(dir, e))?;
+        listener.set_nonblocking(true).map_err(|e| path_error(dir, e))?;
+        Ok(ControlSocket(listener))
     }
 
-    /// Answers all waiting requests.
-    pub fn serve(&self, mut answer: impl FnMut(&str) -> Result<String, String>) {
+    /// Handles all pending requests.
+    pub fn serve(&self, mut handler: impl FnMut(&str) -> Result<String, String>) {
         while let Ok((stream, _)) = self.0.accept() {
-            // A client that has disconnected needs no answer.
-            let _ = converse(&stream, &mut answer);
+            // Ignore errors, such as a client that has disconnected.
+            let _ = handle_connection(&stream, &mut handler);
         }
     }
 }
 
-fn converse(
+fn handle_connection(
     mut stream: &UnixStream,
-    answer: &mut impl FnMut(&str) -> Result<String, String>,
+    handler: &mut impl FnMut(&str) -> Result<String, String>,
 ) -> std::io::Result<()> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
-    match answer(line.trim()) {
+    match handler(line.trim()) {
         Ok(text) => writeln!(stream, "ok {text}"),
-        Err(why) => writeln!(stream, "no {why}"),
+        Err(error) => writeln!(stream, "no {error}"),
     }
 }
 
 /// Sends a request to the `quorate dev` of this directory.
-pub fn ask(dir: &Path, request: &str) -> Result<String, String> {
-    let (_entry, path) = socket(dir)?;
-    let nobody =
+pub fn send_request(dir: &Path, request: &str) -> Result<String, String> {
+    let (_dir_handle, path) = socket_path(dir)?;
+    let not_running =
         |e| format!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display());
-    let mut stream = UnixStream::connect(path).map_err(nobody)?;
+    let mut stream = UnixStream::connect(path).map_err(not_running)?;
     let mut line = String::new();
-    stream.set_read_timeout(Some(PATIENCE)).map_err(nobody)?;
-    writeln!(stream, "{request}").map_err(nobody)?;
-    BufReader::new(stream).read_line(&mut line).map_err(nobody)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(not_running)?;
+    writeln!(stream, "{request}").map_err(not_running)?;
+    BufReader::new(stream).read_line(&mut line).map_err(not_running)?;
     match line.trim().split_once(' ') {
         Some(("ok", text)) => Ok(text.to_owned()),
-        Some((_, why)) => Err(why.to_owned()),
+        Some((_, error)) => Err(error.to_owned()),
         None => Err("the `quorate dev` there has ended meanwhile".into()),
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate dev`: a cluster of local processes, which end with this one.
+//! `quorate dev` runs a local cluster as child processes, which exit with the parent.
 //!
 //! The directory has a configuration, a log file and a data directory for each node. While the nodes run, it also has
 //! `cluster.json`, and a socket on which this process listens for `quorate dev restart`.
@@ -11,7 +11,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use control::Control;
+use control::ControlSocket;
 use nodes::{Cluster, Node};
 
 use crate::tools::http;
@@ -23,13 +23,13 @@ pub struct Args {
     /// Number of nodes [default: as many as DIR has, 1 for a new cluster]
     #[arg(long)]
     nodes: Option<u8>,
-    /// Directory of the cluster; an existing cluster continues.
+    /// Directory of the cluster; an existing cluster is resumed.
     #[arg(long, default_value = "./quorate-data", global = true)]
     data: PathBuf,
     /// Number to add to every port.
     #[arg(long)]
     port_offset: Option<u16>,
-    /// Client connections of each node [default: as in its configuration]
+    /// Maximum client connections per node [default: as in its configuration]
     #[arg(long)]
     connections: Option<usize>,
     /// Number of cores among which each node divides its work [default: its share of the machine's]
@@ -45,7 +45,7 @@ pub struct Args {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Start a node of a running `quorate dev` again after it has died.
+    /// Restart a dead node of a running `quorate dev`.
     Restart {
         /// The node's id.
         id: u8,
@@ -55,55 +55,55 @@ enum Action {
     },
 }
 
-/// The time limit for a killed process to disappear.
-const DEATH_PATIENCE: Duration = Duration::from_secs(1);
+/// How long `restart` waits for a killed process to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time limit for a cluster to elect a leader.
-const READY_PATIENCE: Duration = Duration::from_secs(60);
+/// How long to wait for all nodes to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time limit for a node to hand over and to stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a node may take to transfer leadership and stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often this process checks its children, requests and signals.
-const ROUND: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(args: Args) -> Result<(), String> {
     if let Some(Action::Restart { id, program }) = args.action {
         let program = program.map(|path| path.canonicalize().map_err(|e| format!("{}: {e}", path.display())));
         let program = program.transpose()?.unwrap_or_default();
         let request = format!("restart {id} {}", program.display());
-        return control::ask(&args.data, request.trim()).map(|answer| println!("{answer}"));
+        return control::send_request(&args.data, request.trim()).map(|response| println!("{response}"));
     }
     block_signals();
     let dir = args.data;
-    DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(|e| at(&dir, e))?;
-    let dir = dir.canonicalize().map_err(|e| at(&dir, e))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(|e| path_error(&dir, e))?;
+    let dir = dir.canonicalize().map_err(|e| path_error(&dir, e))?;
     let _lock = lock(&dir)?;
     let _ = std::fs::remove_file(dir.join("cluster.json"));
-    let mut spec =
+    let mut cluster =
         Cluster::prepare(&dir, args.nodes, args.port_offset, args.connections, args.disk.map(|size| size.0))?;
-    for node in &mut spec.nodes {
-        (node.divided_for, node.memory) = (args.cores, args.memory.map_or(node.memory, |size| size.0));
+    for node in &mut cluster.nodes {
+        (node.core_count, node.memory) = (args.cores, args.memory.map_or(node.memory, |size| size.0));
     }
-    let control = Control::open(&dir)?;
+    let control = ControlSocket::open(&dir)?;
 
     let mut nodes = Vec::new();
-    for at in &spec.nodes {
-        nodes.push(Node::start(at, nodes::OWN_IMAGE)?);
+    for node_spec in &cluster.nodes {
+        nodes.push(Node::start(node_spec, nodes::SELF_EXE)?);
     }
-    if let Err(why) = await_ready(&mut nodes) {
+    if let Err(error) = await_ready(&mut nodes) {
         stop(&mut nodes);
-        return Err(why);
+        return Err(error);
     }
-    write_cluster(&dir, &nodes)?;
-    print!("{}", table(&nodes));
-    println!("dashboard: http://{}/#token={}", nodes[0].spec.admin(), *nodes::TOKEN);
+    write_cluster_file(&dir, &nodes)?;
+    print!("{}", format_table(&nodes));
+    println!("dashboard: http://{}/#token={}", nodes[0].spec.admin_address(), *nodes::TOKEN);
     println!("ready; {} lists them; Ctrl-C stops them", dir.join("cluster.json").display());
-    while !signalled(ROUND) {
+    while !wait_for_signal(POLL_INTERVAL) {
         for node in &mut nodes {
-            if let Some(how) = node.poll_death() {
+            if let Some(exit_status) = node.poll_exit() {
                 eprintln!(
-                    "node {} has died ({how}); its log is {}; start it with `quorate dev restart {} --data {}`",
+                    "node {} has died ({exit_status}); its log is {}; start it with `quorate dev restart {} --data {}`",
                     node.spec.id,
                     node.spec.log.display(),
                     node.spec.id,
@@ -119,56 +119,66 @@ pub fn run(args: Args) -> Result<(), String> {
 }
 
 fn await_ready(nodes: &mut [Node]) -> Result<(), String> {
-    let begin = Instant::now();
+    let start = Instant::now();
     let mut ready = vec![false; nodes.len()];
     while ready.contains(&false) {
-        if signalled(ROUND) {
+        if wait_for_signal(POLL_INTERVAL) {
             return Err("stopped before every node was ready".into());
         }
-        if begin.elapsed() > READY_PATIENCE {
-            let late: Vec<_> = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready).collect();
-            let late: Vec<_> = late.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
-            return Err(format!("not ready after {READY_PATIENCE:?}; see {}", late.join(", ")));
+        if start.elapsed() > READY_TIMEOUT {
+            let unready: Vec<_> = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready).collect();
+            let unready: Vec<_> =
+                unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
+            return Err(format!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", ")));
         }
         for (node, ready) in nodes.iter_mut().zip(&mut ready) {
-            if let Some(how) = node.poll_death() {
-                return Err(format!("node {} did not start ({how}): {}", node.spec.id, node.last_words()));
+            if let Some(exit_status) = node.poll_exit() {
+                return Err(format!(
+                    "node {} did not start ({exit_status}): {}",
+                    node.spec.id,
+                    node.last_log_line()
+                ));
             }
-            let answer =
-                http::ask(&http::Door::plain(node.spec.admin()), "GET", "/readyz", Duration::from_secs(2));
-            *ready = *ready || answer.is_ok_and(|(code, _)| code == 200) && node.has_its_port();
+            let response = http::request(
+                &http::AdminEndpoint::plain(node.spec.admin_address()),
+                "GET",
+                "/readyz",
+                Duration::from_secs(2),
+            );
+            *ready = *ready || response.is_ok_and(|(code, _)| code == 200) && node.owns_admin_port();
         }
     }
     Ok(())
 }
 
-/// Carries out a request of `quorate dev restart`, and returns the answer.
+/// Handles a request from `quorate dev restart` and returns the response.
 fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String, String> {
-    let wanted = request.strip_prefix("restart ").unwrap_or_default();
-    let (id, program) = wanted.split_once(' ').unwrap_or((wanted, nodes::OWN_IMAGE));
+    let arguments = request.strip_prefix("restart ").unwrap_or_default();
+    let (id, program) = arguments.split_once(' ').unwrap_or((arguments, nodes::SELF_EXE));
     let id = id.parse::<u8>().ok();
     let node = nodes.iter_mut().find(|node| Some(node.spec.id) == id);
     let node = node.ok_or_else(|| format!("no such node: {request}"))?;
     // Waits for a process that was just killed: it takes a moment to free its memory.
-    let begin = Instant::now();
-    while node.poll_death().is_none() && node.is_alive() {
-        if begin.elapsed() > DEATH_PATIENCE {
+    let start = Instant::now();
+    while node.poll_exit().is_none() && node.is_alive() {
+        if start.elapsed() > EXIT_TIMEOUT {
             return Err(format!("node {} runs as process {}; end it first", node.spec.id, node.pid()));
         }
         std::thread::sleep(Duration::from_millis(10));
     }
     *node = Node::start(&node.spec, program)?;
-    let answer = format!("node {} runs as process {}", node.spec.id, node.pid());
-    write_cluster(dir, nodes)?;
-    Ok(answer)
+    let response = format!("node {} runs as process {}", node.spec.id, node.pid());
+    write_cluster_file(dir, nodes)?;
+    Ok(response)
 }
 
-/// Sends TERM first, so that leaders hand over and clients are notified. Nodes that do not stop in time are killed.
+/// Stops all nodes with SIGTERM, so that the leader transfers leadership and clients are notified. Nodes that do not stop in time
+/// are killed.
 fn stop(nodes: &mut [Node]) {
     nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(libc::SIGTERM));
-    let begin = Instant::now();
-    while nodes.iter_mut().any(|node| node.poll_death().is_none() && node.is_alive()) {
-        if begin.elapsed() > STOP_PATIENCE {
+    let start = Instant::now();
+    while nodes.iter_mut().any(|node| node.poll_exit().is_none() && node.is_alive()) {
+        if start.elapsed() > STOP_TIMEOUT {
             nodes.iter().filter(|node| node.is_alive()).for_each(|node| {
                 eprintln!("node {} does not stop; killing it", node.spec.id);
                 node.signal(libc::SIGKILL);
@@ -178,15 +188,17 @@ fn stop(nodes: &mut [Node]) {
     }
 }
 
-/// Replaces the file atomically: readers see either the old or the new one.
-fn write_cluster(dir: &Path, nodes: &[Node]) -> Result<(), String> {
-    let (part, whole) = (dir.join("cluster.json.new"), dir.join("cluster.json"));
-    let list: Vec<_> = nodes.iter().map(Node::json).collect();
+/// Replaces `cluster.json` atomically, so that readers never see a partial file.
+fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<(), String> {
+    let (temp_path, path) = (dir.join("cluster.json.new"), dir.join("cluster.json"));
+    let list: Vec<_> = nodes.iter().map(Node::to_json).collect();
     let text = format!("{:#}\n", serde_json::json!({ "nodes": list }));
-    std::fs::write(&part, text).and_then(|()| std::fs::rename(&part, &whole)).map_err(|e| at(&whole, e))
+    std::fs::write(&temp_path, text)
+        .and_then(|()| std::fs::rename(&temp_path, &path))
+        .map_err(|e| path_error(&path, e))
 }
 
-fn table(nodes: &[Node]) -> String {
+fn format_table(nodes: &[Node]) -> String {
     let mut text = String::from("node      pid");
     nodes[0].spec.ports.iter().for_each(|(door, _)| text += &format!("  {door:>6}"));
     for node in nodes {
@@ -196,22 +208,26 @@ fn table(nodes: &[Node]) -> String {
     text + "\n"
 }
 
-/// Only one `quorate dev` may run in a directory.
+/// Locks the directory, so that only one `quorate dev` runs in it.
 fn lock(dir: &Path) -> Result<File, String> {
     let path = dir.join("dev.lock");
-    let file =
-        OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(|e| at(&path, e))?;
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path)
+        .map_err(|e| path_error(&path, e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
             Err(format!("another `quorate dev` runs in {}; stop it or pass another --data", dir.display()))
         }
-        Err(TryLockError::Error(e)) => Err(at(&path, e)),
+        Err(TryLockError::Error(e)) => Err(path_error(&path, e)),
     }
 }
 
-fn at(path: &Path, why: impl std::fmt::Display) -> String {
-    format!("{}: {why}; check --data", path.display())
+fn path_error(path: &Path, error: impl std::fmt::Display) -> String {
+    format!("{}: {error}; check --data", path.display())
 }
 
 const SIGNALS: [libc::c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
@@ -232,9 +248,10 @@ fn block_signals() {
     assert_eq!(result, 0);
 }
 
-/// Waits for a signal to stop, for at most `span`.
-fn signalled(span: Duration) -> bool {
-    let limit = libc::timespec { tv_sec: span.as_secs() as i64, tv_nsec: i64::from(span.subsec_nanos()) };
-    // SAFETY: set and limit are live and only read; no info is asked for.
-    unsafe { libc::sigtimedwait(&signal_set(), std::ptr::null_mut(), &limit) > 0 }
+/// Waits up to `timeout` for a stop signal. Returns whether one arrived.
+fn wait_for_signal(timeout: Duration) -> bool {
+    let timespec =
+        libc::timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+    // SAFETY: the set and the timeout are valid and only read. The `siginfo` pointer may be null.
+    unsafe { libc::sigtimedwait(&signal_set(), std::ptr::null_mut(), &timespec) > 0 }
 }

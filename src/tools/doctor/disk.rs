@@ -1,4 +1,4 @@
-//! Checks the speed of the data directory's disk, and its space.
+//! Checks the write latency and the available space of the data directory's disk.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -8,110 +8,110 @@ use std::time::{Duration, Instant};
 
 use quorate_base::{BlockMut, PAGE};
 use quorate_drive::config::Config;
-use quorate_drive::room;
-use quorate_journal::{Params, Room, TooSmall};
+use quorate_drive::disk_space;
+use quorate_journal::{DiskSpace, LimitTooSmall, Params};
 
 use super::Report;
-use crate::tools::table::{bytes, millis};
+use crate::tools::table::{format_bytes, format_millis};
 
 /// The number of pages to write, one after the other.
-const WRITES: usize = 64;
+const WRITE_COUNT: usize = 64;
 /// Each client write waits for a synced write on a majority of disks. Above this time, the disk dominates the latency.
-const SLOW: Duration = Duration::from_millis(10);
+const SLOW_THRESHOLD: Duration = Duration::from_millis(10);
 /// A disk that syncs faster than this cannot be making its writes durable.
-const UNREAL: Duration = Duration::from_micros(4);
+const PLAUSIBLE_SYNC_MIN: Duration = Duration::from_micros(4);
 
-/// The data directory, or the folder in which it will be made.
-fn place(config: &Config) -> &Path {
-    config.data.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."))
+/// Returns the data directory, or its nearest existing ancestor.
+fn existing_dir(config: &Config) -> &Path {
+    config.data_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."))
 }
 
-pub fn latency(config: &Config, report: &mut Report) {
-    let dir = place(config);
-    let mut took = match measure(dir) {
-        Ok(took) => took,
-        Err(why) if why.raw_os_error() == Some(libc::EINVAL) => {
-            let what = format!("the file system of {} does not support direct writes", dir.display());
-            return report.bad("disk", what, "Put the data directory on ext4, xfs or btrfs.");
+pub fn check_latency(config: &Config, report: &mut Report) {
+    let dir = existing_dir(config);
+    let mut latencies = match measure(dir) {
+        Ok(latencies) => latencies,
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+            let message = format!("the file system of {} does not support direct writes", dir.display());
+            return report.bad("disk", message, "Put the data directory on ext4, xfs or btrfs.");
         }
-        Err(why) => {
-            let what = format!("nothing can be written in {}: {why}", dir.display());
-            return report.bad("disk", what, "Run this as the node's user, and check --data.");
+        Err(error) => {
+            let message = format!("nothing can be written in {}: {error}", dir.display());
+            return report.bad("disk", message, "Run this as the node's user, and check --data.");
         }
     };
-    took.sort_unstable();
-    let (median, worst) = (took[WRITES / 2], took[WRITES - 1]);
-    let said = format!(
-        "a synced write in {} takes {} ms, the worst of {WRITES} took {}",
+    latencies.sort_unstable();
+    let (median, worst) = (latencies[WRITE_COUNT / 2], latencies[WRITE_COUNT - 1]);
+    let message = format!(
+        "a synced write in {} takes {} ms, the worst of {WRITE_COUNT} took {}",
         dir.display(),
-        millis(median.as_secs_f64()),
-        millis(worst.as_secs_f64())
+        format_millis(median.as_secs_f64()),
+        format_millis(worst.as_secs_f64())
     );
-    if median > SLOW {
+    if median > SLOW_THRESHOLD {
         let remedy = "Every write waits that long: use a dedicated disk with power-loss protection.";
-        report.warn("disk", said, remedy);
-    } else if median < UNREAL {
+        report.warn("disk", message, remedy);
+    } else if median < PLAUSIBLE_SYNC_MIN {
         let remedy =
             "This is a RAM disk, or a disk that confirms writes too early: a power failure may lose data.";
-        report.warn("disk", said, remedy);
+        report.warn("disk", message, remedy);
     } else {
-        report.good("disk", said);
+        report.good("disk", message);
     }
 }
 
-/// Writes like the log: page by page into a file that was filled before, each synced.
+/// Times writes with the log's access pattern: sequential, synced pages in a pre-filled file.
 fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
-    // Files with this ending are removed when a server starts, in case this process dies before it removes the file.
+    // A server deletes `.new` files at startup, so the file does not leak if this process dies.
     let path = dir.join(format!("doctor-{}.new", std::process::id()));
     let mut options = OpenOptions::new();
     let options =
         options.write(true).create_new(true).mode(0o600).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
     let file = options.open(&path).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     let write = || -> io::Result<Vec<Duration>> {
-        file.write_all_at(BlockMut::zeroed(WRITES * PAGE).freeze().padded(), 0)?;
+        file.write_all_at(BlockMut::zeroed(WRITE_COUNT * PAGE).freeze().padded(), 0)?;
         let page = BlockMut::zeroed(PAGE).freeze();
-        let one = |nth: usize| {
-            let begun = Instant::now();
-            file.write_all_at(page.padded(), (nth * PAGE) as u64).map(|()| begun.elapsed())
+        let timed_write = |index: usize| {
+            let started_at = Instant::now();
+            file.write_all_at(page.padded(), (index * PAGE) as u64).map(|()| started_at.elapsed())
         };
-        (0..WRITES).map(one).collect()
+        (0..WRITE_COUNT).map(timed_write).collect()
     };
-    let took = write();
+    let latencies = write();
     std::fs::remove_file(&path)?;
-    took
+    latencies
 }
 
-pub fn space(config: &Config, report: &mut Report) {
-    let dir = place(config);
-    let (bound, taken) = match room::measure(dir, config.disk) {
+pub fn check_space(config: &Config, report: &mut Report) {
+    let dir = existing_dir(config);
+    let (limit, used) = match disk_space::measure(dir, config.disk_limit) {
         Ok(measured) => measured,
-        Err(why) => return report.bad("space", format!("{}: {why}", dir.display()), "See --data."),
+        Err(error) => return report.bad("space", format!("{}: {error}", dir.display()), "See --data."),
     };
     let remedy = "Give the data directory more space (--disk, or its file system).";
-    match Room::of_new(bound) {
-        Err(TooSmall { needs }) => {
-            let what = format!(
+    match DiskSpace::for_new_directory(limit) {
+        Err(LimitTooSmall { required_bytes }) => {
+            let message = format!(
                 "{} is limited to {}, but a node needs {}",
                 dir.display(),
-                bytes(bound),
-                bytes(needs)
+                format_bytes(limit),
+                format_bytes(required_bytes)
             );
-            report.bad("space", what, remedy);
+            report.bad("space", message, remedy);
         }
-        Ok(room) => {
-            let log = room.params().log_bytes();
-            let said = format!(
+        Ok(disk_space) => {
+            let log_bytes = disk_space.params().log_bytes();
+            let message = format!(
                 "{} is limited to {}, and uses {}: up to {} for the log, and data of up to {}",
                 dir.display(),
-                bytes(bound),
-                bytes(taken),
-                bytes(log),
-                bytes(room.state())
+                format_bytes(limit),
+                format_bytes(used),
+                format_bytes(log_bytes),
+                format_bytes(disk_space.state_limit())
             );
-            if log < Params::default().log_bytes() / 4 {
-                report.note("space", said, format!("This is enough only for little data. {remedy}"));
+            if log_bytes < Params::default().log_bytes() / 4 {
+                report.note("space", message, format!("This is enough only for little data. {remedy}"));
             } else {
-                report.good("space", said);
+                report.good("space", message);
             }
         }
     }
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn measuring_leaves_nothing_behind() {
         let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/target")).unwrap();
-        assert_eq!(measure(dir.path()).unwrap().len(), WRITES);
+        assert_eq!(measure(dir.path()).unwrap().len(), WRITE_COUNT);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -5,75 +5,76 @@ use quorate_drive::config::{Config, Runtime};
 
 use super::Report;
 
-pub fn clock(report: &mut Report) {
-    // SAFETY: all zeros are a valid `timex` that asks for no change; the kernel fills it.
-    let (state, about) = unsafe {
-        let mut about: libc::timex = std::mem::zeroed();
-        (libc::adjtimex(&mut about), about)
+pub fn check_clock(report: &mut Report) {
+    // SAFETY: all zeros are a valid `timex` that requests no adjustment. The kernel fills in the struct.
+    let (state, timex) = unsafe {
+        let mut timex: libc::timex = std::mem::zeroed();
+        (libc::adjtimex(&mut timex), timex)
     };
-    if state == libc::TIME_ERROR || about.status & libc::STA_UNSYNC != 0 {
+    if state == libc::TIME_ERROR || timex.status & libc::STA_UNSYNC != 0 {
         let remedy = "Run chrony or systemd-timesyncd: certificate checks and timestamps depend on the clock. For a container, \
             run it on the host.";
         report.warn("clock", "this host's clock is not synchronised", remedy);
     } else {
-        report.good("clock", format!("it is synchronised, to {} ms at the worst", about.maxerror / 1000));
+        report.good("clock", format!("it is synchronised, to {} ms at the worst", timex.maxerror / 1000));
     }
 }
 
-pub fn ring(config: &Config, report: &mut Report) {
+pub fn check_io_uring(config: &Config, report: &mut Report) {
     match drive::probe_ring() {
         _ if config.runtime == Some(Runtime::Poll) => {
             report.good("io_uring", "it is disabled (--runtime poll)")
         }
-        Err(why) => {
-            let grade = if config.runtime.is_none() { "warning" } else { "bad" };
-            report.error("io_uring", grade, &why);
+        Err(error) => {
+            let severity = if config.runtime.is_none() { "warning" } else { "bad" };
+            report.error("io_uring", severity, &error);
         }
         Ok(()) => {
-            let part = |(what, since, has): (&str, &str, bool)| match has {
-                true => format!("with {what}"),
-                false => format!("without {what} (Linux {since})"),
+            let describe = |(feature, since, is_supported): (&str, &str, bool)| match is_supported {
+                true => format!("with {feature}"),
+                false => format!("without {feature} (Linux {since})"),
             };
-            report.good("io_uring", format!("allowed, {}", drive::ring_extras().map(part).join(", ")));
+            report.good("io_uring", format!("allowed, {}", drive::ring_extras().map(describe).join(", ")));
         }
     }
 }
 
-/// Checks the limits of the node's process, if it runs: a service has other limits than a shell.
-pub fn limits(config: &Config, running: Option<u32>, report: &mut Report) {
-    let whose = running.map_or("self".into(), |pid| pid.to_string());
-    let text = std::fs::read_to_string(format!("/proc/{whose}/limits")).unwrap_or_default();
-    let whose = if running.is_some() { "the node" } else { "a node that is started from here" };
-    let files = drive::files_wanted(config);
-    match hard(&text, "Max open files") {
-        Some(have) if have < files => report.warn(
+/// Checks the resource limits. Uses those of the node's process if it is running, because a service's limits differ from a
+/// shell's.
+pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report) {
+    let process = node_pid.map_or("self".into(), |pid| pid.to_string());
+    let text = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap_or_default();
+    let process = if node_pid.is_some() { "the node" } else { "a node that is started from here" };
+    let files_needed = drive::recommended_file_limit(config);
+    match hard_limit(&text, "Max open files") {
+        Some(limit) if limit < files_needed => report.warn(
             "open files",
-            format!("{whose} may have {have} open, but needs {files} for its connection limit"),
-            format!("Raise the limit by `ulimit -Hn {files}` (LimitNOFILE= in a systemd unit), or lower --connections."),
+            format!("{process} may have {limit} open, but needs {files_needed} for its connection limit"),
+            format!("Raise the limit by `ulimit -Hn {files_needed}` (LimitNOFILE= in a systemd unit), or lower --connections."),
         ),
-        Some(have) => report.good("open files", format!("{whose} may have {have} open, {files} are enough")),
+        Some(limit) => report.good("open files", format!("{process} may have {limit} open, {files_needed} are enough")),
         None => report.note("open files", "the limit cannot be read", "Run this as the node's user."),
     }
-    let locked = drive::locked_bytes(config.loops.len()) as u64;
-    let kib = locked.div_ceil(1024);
-    match hard(&text, "Max locked memory") {
+    let locked_bytes = drive::locked_bytes(config.loops.len()) as u64;
+    let kib = locked_bytes.div_ceil(1024);
+    match hard_limit(&text, "Max locked memory") {
         _ if config.runtime == Some(Runtime::Poll) => {}
-        Some(have) if have < locked => report.bad(
+        Some(limit) if limit < locked_bytes => report.bad(
             "locked memory",
-            format!("{whose} may lock {} KiB, and io_uring needs {kib}", have / 1024),
+            format!("{process} may lock {} KiB, and io_uring needs {kib}", limit / 1024),
             format!(
                 "Raise the limit by `ulimit -l {kib}` (LimitMEMLOCK= in a systemd unit), or lower --cores."
             ),
         ),
         Some(_) => {
-            report.good("locked memory", format!("{whose} may lock the {kib} KiB that io_uring needs"))
+            report.good("locked memory", format!("{process} may lock the {kib} KiB that io_uring needs"))
         }
         None => report.note("locked memory", "the limit cannot be read", "Run this as the node's user."),
     }
 }
 
-/// The hard limit of this name in `/proc/PID/limits`.
-fn hard(text: &str, name: &str) -> Option<u64> {
+/// Parses the hard limit called `name` from the text of `/proc/PID/limits`.
+fn hard_limit(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     match line.split_whitespace().nth(1)? {
         "unlimited" => Some(u64::MAX),
@@ -90,8 +91,8 @@ mod tests {
         let text = "Limit                     Soft Limit           Hard Limit           Units     \n\
                     Max open files            1024                 524288               files     \n\
                     Max locked memory         8388608              unlimited            bytes     \n";
-        assert_eq!(hard(text, "Max open files"), Some(524_288));
-        assert_eq!(hard(text, "Max locked memory"), Some(u64::MAX));
-        assert_eq!(hard(text, "Max nothing"), None);
+        assert_eq!(hard_limit(text, "Max open files"), Some(524_288));
+        assert_eq!(hard_limit(text, "Max locked memory"), Some(u64::MAX));
+        assert_eq!(hard_limit(text, "Max nothing"), None);
     }
 }

@@ -13,19 +13,19 @@ use std::time::Duration;
 
 use quorate_base::date;
 use quorate_drive::config::{self, Config};
-use quorate_drive::{self as drive, Dir, DirError, admin};
+use quorate_drive::{self as drive, DataDir, DirError, admin};
 use quorate_tls as tls;
 use serde_json::{Value, json};
 
-use crate::tools::http::{self, Door};
-use crate::tools::status::{list, verdict};
+use crate::tools::http::{self, AdminEndpoint};
+use crate::tools::status::{array_items, exit_code};
 
 #[derive(clap::Args)]
 pub struct Args {
     /// The node's configuration file.
     #[arg(long)]
     config: Option<PathBuf>,
-    /// Print one JSON object, for programs.
+    /// Print the findings as one JSON object.
     #[arg(long)]
     json: bool,
     /// Write an archive for support: these findings, status and metrics, the configuration and the newest lines of the log,
@@ -44,35 +44,35 @@ pub struct Args {
 struct Report(Vec<Value>);
 
 impl Report {
-    fn good(&mut self, about: &str, what: impl Into<String>) {
-        self.add(about, "good", what, "");
+    fn good(&mut self, topic: &str, message: impl Into<String>) {
+        self.add(topic, "good", message, "");
     }
 
-    fn note(&mut self, about: &str, what: impl Into<String>, remedy: impl Into<String>) {
-        self.add(about, "note", what, remedy);
+    fn note(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(topic, "note", message, remedy);
     }
 
-    fn warn(&mut self, about: &str, what: impl Into<String>, remedy: impl Into<String>) {
-        self.add(about, "warning", what, remedy);
+    fn warn(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(topic, "warning", message, remedy);
     }
 
-    fn bad(&mut self, about: &str, what: impl Into<String>, remedy: impl Into<String>) {
-        self.add(about, "bad", what, remedy);
+    fn bad(&mut self, topic: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(topic, "bad", message, remedy);
     }
 
-    fn add(&mut self, about: &str, grade: &str, what: impl Into<String>, remedy: impl Into<String>) {
-        let (what, remedy) = (what.into(), remedy.into());
-        self.0.push(json!({ "about": about, "grade": grade, "what": what, "remedy": remedy }));
+    fn add(&mut self, topic: &str, severity: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        let (message, remedy) = (message.into(), remedy.into());
+        self.0.push(json!({ "about": topic, "grade": severity, "what": message, "remedy": remedy }));
     }
 
     /// Splits an error message at the first semicolon: the problem comes before it, the remedy after it.
-    fn error(&mut self, about: &str, grade: &str, why: &dyn std::fmt::Display) {
-        let why = why.to_string();
-        let (what, remedy) = why.split_once("; ").unwrap_or((&why, "See the log of the node."));
-        self.add(about, grade, what, remedy);
+    fn error(&mut self, topic: &str, severity: &str, error: &dyn std::fmt::Display) {
+        let error = error.to_string();
+        let (message, remedy) = error.split_once("; ").unwrap_or((&error, "See the log of the node."));
+        self.add(topic, severity, message, remedy);
     }
 
-    fn shown(&self) -> String {
+    fn render(&self) -> String {
         let line = |finding: &Value| {
             let text = |key: &str| finding[key].as_str().unwrap_or_default();
             let remedy = if text("remedy").is_empty() { "" } else { "\n" };
@@ -92,28 +92,28 @@ impl Report {
     }
 }
 
-/// The exit status is the same as that of `status`.
+/// Runs the checks. The exit status has the same meaning as for `quorate status`.
 pub fn run(args: Args) -> Result<ExitCode, String> {
-    let config = super::serve::checked(args.config.as_deref(), args.keys, config::Args::default())?;
+    let config = super::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?;
     let mut report = Report::default();
-    let node = door(&config).ok_or("it has no admin door".to_owned());
-    let running = Running::find(&config, node.as_ref().ok());
-    if let Some(Running { pid }) = &running {
+    let node = admin_endpoint(&config).ok_or("it has no admin door".to_owned());
+    let running = RunningNode::find(&config, node.as_ref().ok());
+    if let Some(RunningNode { pid }) = &running {
         let process = pid.map_or("another user's process".into(), |pid| format!("process {pid}"));
         report.good("node", format!("node {} runs here, as {process}", config.node));
     }
-    disk::latency(&config, &mut report);
-    disk::space(&config, &mut report);
-    host::clock(&mut report);
-    host::ring(&config, &mut report);
-    host::limits(&config, running.as_ref().and_then(|node| node.pid), &mut report);
-    ports::all(&config, running.as_ref(), &mut report);
-    papers(&config, &mut report);
-    let cluster = node.as_ref().map_err(String::clone).and_then(|door| page(door, "/cluster"));
+    disk::check_latency(&config, &mut report);
+    disk::check_space(&config, &mut report);
+    host::check_clock(&mut report);
+    host::check_io_uring(&config, &mut report);
+    host::check_limits(&config, running.as_ref().and_then(|node| node.pid), &mut report);
+    ports::check(&config, running.as_ref(), &mut report);
+    check_credentials(&config, &mut report);
+    let cluster = node.as_ref().map_err(String::clone).and_then(|endpoint| fetch_page(endpoint, "/cluster"));
     match &cluster {
-        Ok(text) => of_cluster(&serde_json::from_str(text).unwrap_or_default(), &mut report),
-        Err(why) if running.is_some() => {
-            report.warn("cluster", format!("the node does not report its status: {why}"), "See its log.");
+        Ok(text) => add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report),
+        Err(error) if running.is_some() => {
+            report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
         }
         Err(_) => {
             report.note("cluster", "no node of this configuration runs here: only the host was checked", "")
@@ -123,103 +123,109 @@ pub fn run(args: Args) -> Result<ExitCode, String> {
     if args.json {
         println!("{:#}", json!({ "findings": findings }));
     } else {
-        print!("{}", report.shown());
+        print!("{}", report.render());
     }
     if let Some(file) = &args.bundle {
         let pages = ["/status", "/cluster", "/metrics", "/log"].map(|path| {
-            let text = node.as_ref().map_err(String::clone).and_then(|door| page(door, path));
-            (path, text.unwrap_or_else(|why| format!("unavailable: {why}\n")))
+            let text = node.as_ref().map_err(String::clone).and_then(|endpoint| fetch_page(endpoint, path));
+            (path, text.unwrap_or_else(|error| format!("unavailable: {error}\n")))
         });
         bundle::write(file, &config, args.config.as_deref(), &findings, &pages, &args.logs)?;
         eprintln!("{} is written; review it before you share it", file.display());
     }
-    Ok(verdict(&findings))
+    Ok(exit_code(&findings))
 }
 
-/// The node of this configuration, if it runs on this host.
-struct Running {
-    /// `None`: this user may not see which process it is.
+/// A node that is running on this host with the given configuration.
+struct RunningNode {
+    /// `None` if the process is not visible to this user.
     pid: Option<u32>,
 }
 
-impl Running {
-    /// A running node locks its data directory. Only its own user and root can see that, so its admin door is asked, too.
-    fn find(config: &Config, door: Option<&Door>) -> Option<Running> {
-        let status = door.and_then(|door| page(door, "/status").ok());
+impl RunningNode {
+    /// Detects a running node by the lock on its data directory. Also queries the admin port, because only the node's user and
+    /// root can see the lock.
+    fn find(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
+        let status = endpoint.and_then(|endpoint| fetch_page(endpoint, "/status").ok());
         let status: Option<Value> = status.and_then(|text| serde_json::from_str(&text).ok());
-        let answers = status.is_some_and(|status| status["node"] == config.node.0);
-        let at_door = config.admin.filter(|_| answers).and_then(ports::owner).map(|(pid, _)| pid);
-        match Dir::open_read_only(&config.data) {
-            // A node in a container has written a process id that is only valid there.
+        let responds = status.is_some_and(|status| status["node"] == config.node.0);
+        let listener_pid = config.admin.filter(|_| responds).and_then(ports::owner).map(|(pid, _)| pid);
+        match DataDir::open_read_only(&config.data_dir) {
+            // Prefer the listener's pid, because the pid in the lock file may be from a container's namespace.
             Err(DirError::InUse { pid, .. }) => {
-                Some(Running { pid: at_door.or_else(|| pid.trim().parse().ok()) })
+                Some(RunningNode { pid: listener_pid.or_else(|| pid.trim().parse().ok()) })
             }
-            _ => answers.then_some(Running { pid: at_door }),
+            _ => responds.then_some(RunningNode { pid: listener_pid }),
         }
     }
 }
 
-/// The node's own admin door. With TLS the node's certificate serves as the client's.
-fn door(config: &Config) -> Option<Door> {
-    let at = config.admin?;
-    let everywhere = at.ip().is_unspecified();
-    let at = if everywhere { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), at.port()) } else { at };
-    let Some((paths, _)) = &config.tls else { return Some(Door::plain(at)) };
-    let host = if everywhere { tls::node_name(config.node) } else { at.ip().to_string() };
-    let tls = tls::client(paths.ca.as_ref()?, Some((&paths.cert, &paths.key))).ok()?;
-    Some(Door { at, host, tls: Some(tls) })
+/// Returns the endpoint of the node's admin port. With TLS, the node's certificate serves as the client certificate.
+fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
+    let address = config.admin?;
+    let is_wildcard = address.ip().is_unspecified();
+    let address =
+        if is_wildcard { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()) } else { address };
+    let Some((paths, _)) = &config.tls else { return Some(AdminEndpoint::plain(address)) };
+    let host = if is_wildcard { tls::node_name(config.node) } else { address.ip().to_string() };
+    let tls = tls::client_config(paths.ca.as_ref()?, Some((&paths.cert, &paths.key))).ok()?;
+    Some(AdminEndpoint { address, host, tls: Some(tls) })
 }
 
-/// The time limit for a page.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout for one request to the admin port.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn page(door: &Door, path: &str) -> Result<String, String> {
-    match http::ask(door, "GET", path, PATIENCE) {
+fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String, String> {
+    match http::request(endpoint, "GET", path, REQUEST_TIMEOUT) {
         Ok((200, text)) => Ok(text),
         Ok((code, text)) => Err(format!("{code} {}", text.trim())),
-        Err(why) => Err(format!("{} does not answer: {why}", door.at)),
+        Err(error) => Err(format!("{} does not answer: {error}", endpoint.address)),
     }
 }
 
 /// Checks the members' secret and the certificates.
-fn papers(config: &Config, report: &mut Report) {
-    match drive::secrets(config) {
-        Err(why) => report.error("secret", "bad", &why),
+fn check_credentials(config: &Config, report: &mut Report) {
+    match drive::load_secrets(config) {
+        Err(error) => report.error("secret", "bad", &error),
         Ok(None) => {}
         Ok(Some(_)) => report.good("secret", "the members' secret can be read"),
     }
     let Some((paths, _)) = &config.tls else { return };
-    let shown = tls::Papers::load(paths).and_then(|papers| papers.check().map(|()| papers.shown()));
-    let shown = match shown {
-        Ok(shown) => shown,
-        Err(why) => return report.error("certificates", "bad", &why),
+    let certs = tls::Credentials::load(paths)
+        .and_then(|credentials| credentials.check().map(|()| credentials.describe()));
+    let certs = match certs {
+        Ok(certs) => certs,
+        Err(error) => return report.error("certificates", "bad", &error),
     };
-    let (now, soon) = (drive::wall_ms(), drive::wall_ms() + admin::SOON_MS);
-    for tls::Shown { what, file, until, .. } in shown {
-        let told = format!("the {what} in {} is valid until {until}", file.display());
-        let renew = "Renew it: a running node reloads it automatically.";
-        match date::read(&until) {
-            Some(end) if end < now => report.bad("certificates", format!("{told}: it has expired"), renew),
-            Some(end) if end < soon => report.warn("certificates", told, renew),
-            _ => report.good("certificates", told),
+    let (now, warn_before) = (drive::wall_ms(), drive::wall_ms() + admin::EXPIRY_WARNING_MS);
+    for tls::CertInfo { kind, file, expires_at, .. } in certs {
+        let message = format!("the {kind} in {} is valid until {expires_at}", file.display());
+        let remedy = "Renew it: a running node reloads it automatically.";
+        match date::parse(&expires_at) {
+            Some(expiry_ms) if expiry_ms < now => {
+                report.bad("certificates", format!("{message}: it has expired"), remedy)
+            }
+            Some(expiry_ms) if expiry_ms < warn_before => report.warn("certificates", message, remedy),
+            _ => report.good("certificates", message),
         }
     }
 }
 
-/// Adds the members' findings, and the differences of their clocks.
-fn of_cluster(cluster: &Value, report: &mut Report) {
-    for finding in list(&cluster["findings"]) {
+/// Adds the findings that the cluster reports, and the maximum clock skew between this node and the others.
+fn add_cluster_findings(cluster: &Value, report: &mut Report) {
+    for finding in array_items(&cluster["findings"]) {
         let text = |key: &str| finding[key].as_str().unwrap_or_default();
         report.add("cluster", text("grade"), text("what"), text("remedy"));
     }
-    let clocks = list(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
-    if let Some(most) = clocks.map(i64::unsigned_abs).max() {
+    let clock_offsets =
+        array_items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
+    if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
         report.good(
             "clock",
-            format!("the other members' clocks differ from this one by {most} ms at the most"),
+            format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"),
         );
     }
-    if list(&cluster["findings"]).next().is_none() {
+    if array_items(&cluster["findings"]).next().is_none() {
         report.good("cluster", "all members answer, and nothing is wrong");
     }
 }
@@ -234,7 +240,7 @@ mod tests {
         report.good("disk", "it is fast");
         report.error("port", "bad", &"port 1 is taken; pass another");
         assert_eq!(
-            report.shown(),
+            report.render(),
             "good     disk: it is fast\nbad      port: port 1 is taken\n         pass another\n"
         );
     }

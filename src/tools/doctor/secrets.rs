@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use quorate_drive::config::Config;
 use regex::Regex;
 
-const LEFT_OUT: &str = "(left out)";
+const REDACTED: &str = "(left out)";
 
 /// Values whose names suggest secrets, credentials in URLs, and private keys in PEM form.
 const PATTERNS: [&str; 3] = [
@@ -15,38 +15,39 @@ const PATTERNS: [&str; 3] = [
     r"()(?s:-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\z))",
 ];
 
-pub struct Scrubber {
+pub struct Redactor {
     patterns: [Regex; 3],
-    /// Lines of the secret files that the configuration names.
-    known: Vec<String>,
+    /// The lines of the secret files that the configuration refers to.
+    secrets: Vec<String>,
 }
 
-impl Scrubber {
-    /// `file` is the text of the configuration. Every file that it names is treated as secret, even if it is not in use.
-    pub fn new(config: &Config, file: &str) -> Scrubber {
+impl Redactor {
+    /// `file` is the text of the configuration. The content of every file that it refers to is treated as secret, even if the
+    /// file is unused.
+    pub fn new(config: &Config, file: &str) -> Redactor {
         let secret = config.peer_secret.iter().map(|(file, _)| file.clone());
         let keys = config.tls.iter().map(|(paths, _)| paths.key.clone());
         let table: toml::Table = file.parse().unwrap_or_default();
-        let named = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
-        let known = secret.chain(keys).chain(named).filter_map(|file| fs::read_to_string(file).ok());
-        // A key may appear without its first and last line.
-        let lines: Vec<String> = known
+        let referenced = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
+        let contents = secret.chain(keys).chain(referenced).filter_map(|file| fs::read_to_string(file).ok());
+        // Match single lines, because a key may appear without its PEM header and footer.
+        let lines: Vec<String> = contents
             .flat_map(|text| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())
             .filter(|line| line.len() >= 16 && !line.starts_with("-----"))
             .collect();
-        Scrubber {
+        Redactor {
             patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("a test reads it")),
-            known: lines,
+            secrets: lines,
         }
     }
 
-    pub fn clean(&self, text: &str) -> String {
+    pub fn redact(&self, text: &str) -> String {
         let mut text = text.to_owned();
-        for secret in &self.known {
-            text = text.replace(secret, LEFT_OUT);
+        for secret in &self.secrets {
+            text = text.replace(secret, REDACTED);
         }
         for pattern in &self.patterns {
-            text = pattern.replace_all(&text, format!("${{1}}{LEFT_OUT}")).into_owned();
+            text = pattern.replace_all(&text, format!("${{1}}{REDACTED}")).into_owned();
         }
         text
     }
@@ -60,7 +61,7 @@ mod tests {
 
     #[test]
     fn secrets_are_redacted_and_other_text_is_kept() {
-        let scrubber = Scrubber::new(&Args::default().check(1).unwrap(), "");
+        let redactor = Redactor::new(&Args::default().check(1).unwrap(), "");
         for text in [
             "zk-super = \"super:hunter2\"",
             "login password=hunter2 of ann",
@@ -71,11 +72,11 @@ mod tests {
             "-----BEGIN EC PRIVATE KEY-----\nhunter2\nhunter2\n-----END EC PRIVATE KEY-----",
             "cut short: -----BEGIN PRIVATE KEY-----\nhunter2\n",
         ] {
-            let clean = scrubber.clean(text);
-            assert!(clean.contains(LEFT_OUT) && !clean.contains("hunter2"), "{text}: {clean}");
+            let redacted = redactor.redact(text);
+            assert!(redacted.contains(REDACTED) && !redacted.contains("hunter2"), "{text}: {redacted}");
         }
         for text in ["members = [\"1=10.0.0.1:7400\"]", "quorate_commit_index 5", "node 1 leads: epoch 7"] {
-            assert_eq!(scrubber.clean(text), text);
+            assert_eq!(redactor.redact(text), text);
         }
     }
 }

@@ -1,7 +1,6 @@
-//! The table of etcd's flags: what each sets here, or why it has no effect. `ETCD_` variables and the configuration file use the
-//! same names.
+//! The table of etcd's flags and the effect of each. `ETCD_` environment variables and the configuration file use the same names.
 
-use quorate_base::span;
+use quorate_base::parse_duration;
 
 use crate::tools::etcd::settings::Settings;
 use crate::tools::etcd::urls;
@@ -12,128 +11,128 @@ pub enum ValueKind {
     Text,
     /// The value may be left out.
     Bool,
-    /// For example `5m`; in the file a number of nanoseconds.
-    Span,
+    /// A duration such as `5m`. In the configuration file, a number of nanoseconds.
+    Duration,
 }
 
 pub enum Effect {
-    Sets(fn(&mut Settings, &str) -> Result<(), String>),
-    /// It tunes something that this server manages by itself.
-    Nothing,
-    /// Not supported; the text says what there is instead.
-    Lacks(&'static str),
-    /// To ignore it would be unsafe, or would found a different cluster. The text says what to do instead.
-    Refused(&'static str),
+    Set(fn(&mut Settings, &str) -> Result<(), String>),
+    /// The flag tunes something that this server manages automatically.
+    Ignored,
+    /// The flag has no effect and causes a warning with this hint.
+    Unsupported(&'static str),
+    /// Ignoring the flag would be unsafe or would bootstrap a different cluster, so startup fails with this hint.
+    Rejected(&'static str),
 }
 
 pub struct Flag {
     pub name: &'static str,
-    pub takes: ValueKind,
+    pub value_kind: ValueKind,
     /// The value with the same effect as leaving out the flag.
-    pub usual: &'static str,
+    pub default: &'static str,
     pub effect: Effect,
 }
 
-const fn sets(name: &'static str, set: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
-    Flag { name, takes: ValueKind::Text, usual: "", effect: Effect::Sets(set) }
+const fn setting(name: &'static str, setter: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
+    Flag { name, value_kind: ValueKind::Text, default: "", effect: Effect::Set(setter) }
 }
 
-const fn switches(name: &'static str, set: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
-    Flag { name, takes: ValueKind::Bool, usual: "false", effect: Effect::Sets(set) }
+const fn bool_setting(name: &'static str, setter: fn(&mut Settings, &str) -> Result<(), String>) -> Flag {
+    Flag { name, value_kind: ValueKind::Bool, default: "false", effect: Effect::Set(setter) }
 }
 
-const fn idle(name: &'static str) -> Flag {
-    Flag { name, takes: ValueKind::Text, usual: "", effect: Effect::Nothing }
+const fn ignored(name: &'static str) -> Flag {
+    Flag { name, value_kind: ValueKind::Text, default: "", effect: Effect::Ignored }
 }
 
-const fn idle_switch(name: &'static str) -> Flag {
-    Flag { name, takes: ValueKind::Bool, usual: "false", effect: Effect::Nothing }
+const fn ignored_switch(name: &'static str) -> Flag {
+    Flag { name, value_kind: ValueKind::Bool, default: "false", effect: Effect::Ignored }
 }
 
-const fn lacks(name: &'static str, usual: &'static str, instead: &'static str) -> Flag {
-    Flag { name, takes: ValueKind::Text, usual, effect: Effect::Lacks(instead) }
+const fn unsupported(name: &'static str, default: &'static str, hint: &'static str) -> Flag {
+    Flag { name, value_kind: ValueKind::Text, default, effect: Effect::Unsupported(hint) }
 }
 
-const fn refused(name: &'static str, usual: &'static str, instead: &'static str) -> Flag {
-    Flag { name, takes: ValueKind::Text, usual, effect: Effect::Refused(instead) }
+const fn rejected(name: &'static str, default: &'static str, hint: &'static str) -> Flag {
+    Flag { name, value_kind: ValueKind::Text, default, effect: Effect::Rejected(hint) }
 }
 
-const fn refused_switch(name: &'static str, instead: &'static str) -> Flag {
-    Flag { name, takes: ValueKind::Bool, usual: "false", effect: Effect::Refused(instead) }
+const fn rejected_switch(name: &'static str, hint: &'static str) -> Flag {
+    Flag { name, value_kind: ValueKind::Bool, default: "false", effect: Effect::Rejected(hint) }
 }
 
-const DISCOVERY: &str = "there is no discovery; name the members in --initial-cluster";
-/// In the order of etcd's help.
+const DISCOVERY_HINT: &str = "there is no discovery; name the members in --initial-cluster";
+/// All flags, in the order of `etcd --help`.
 pub const FLAGS: &[Flag] = &[
-    sets("name", |s, v| s.text(v, |s| &mut s.name)),
-    sets("data-dir", |s, v| s.path(v, |s| &mut s.data)),
-    lacks("wal-dir", "", "the log and snapshots are both stored in --data-dir"),
-    idle("snapshot-count"),
-    sets("heartbeat-interval", |s, v| s.number(v, |s| &mut s.keys.heartbeat_ms)),
-    sets("election-timeout", |s, v| s.number(v, |s| &mut s.keys.patience_ms)),
-    idle_switch("initial-election-tick-advance"),
-    sets("listen-peer-urls", |s, v| urls::set(v, &mut s.listen_peers)),
-    sets("listen-client-urls", |s, v| urls::set(v, &mut s.listen_clients)),
-    sets("listen-client-http-urls", |s, v| urls::set(v, &mut s.listen_http)),
-    idle("max-snapshots"),
-    idle("max-wals"),
-    idle_switch("memory-mlock"),
-    sets("quota-backend-bytes", |s, v| {
+    setting("name", |s, v| s.set_string(v, |s| &mut s.name)),
+    setting("data-dir", |s, v| s.set_path(v, |s| &mut s.data_dir)),
+    unsupported("wal-dir", "", "the log and snapshots are both stored in --data-dir"),
+    ignored("snapshot-count"),
+    setting("heartbeat-interval", |s, v| s.set_number(v, |s| &mut s.args.heartbeat_ms)),
+    setting("election-timeout", |s, v| s.set_number(v, |s| &mut s.args.patience_ms)),
+    ignored_switch("initial-election-tick-advance"),
+    setting("listen-peer-urls", |s, v| urls::parse_list(v, &mut s.listen_peers)),
+    setting("listen-client-urls", |s, v| urls::parse_list(v, &mut s.listen_clients)),
+    setting("listen-client-http-urls", |s, v| urls::parse_list(v, &mut s.listen_http)),
+    ignored("max-snapshots"),
+    ignored("max-wals"),
+    ignored_switch("memory-mlock"),
+    setting("quota-backend-bytes", |s, v| {
         let bytes: i64 = v.parse().map_err(|_| "is not a number of bytes".to_owned())?;
-        // 0 selects the default, and negative values no limit.
+        // 0 selects the default. A negative value disables the quota.
         s.quota = if bytes == 0 { s.quota } else { bytes.max(0) as u64 };
         Ok(())
     }),
-    idle("backend-bbolt-freelist-type"),
-    idle("backend-batch-interval"),
-    idle("backend-batch-limit"),
-    lacks("max-txn-ops", "128", "a transaction may have 128 operations"),
-    lacks("max-request-bytes", "1572864", "a request may have 1.5 MiB"),
-    sets("max-concurrent-streams", |s, v| s.number(v, |s| &mut s.streams_max)),
-    idle("grpc-keepalive-min-time"),
-    idle("grpc-keepalive-interval"),
-    idle("grpc-keepalive-timeout"),
-    idle_switch("socket-reuse-port"),
-    idle_switch("socket-reuse-address"),
-    idle_switch("enable-grpc-gateway"),
-    idle("raft-read-timeout"),
-    idle("raft-write-timeout"),
-    Flag { usual: "InitialCorruptCheck=true", ..idle("feature-gates") },
+    ignored("backend-bbolt-freelist-type"),
+    ignored("backend-batch-interval"),
+    ignored("backend-batch-limit"),
+    unsupported("max-txn-ops", "128", "a transaction may have 128 operations"),
+    unsupported("max-request-bytes", "1572864", "a request may have 1.5 MiB"),
+    setting("max-concurrent-streams", |s, v| s.set_number(v, |s| &mut s.streams_max)),
+    ignored("grpc-keepalive-min-time"),
+    ignored("grpc-keepalive-interval"),
+    ignored("grpc-keepalive-timeout"),
+    ignored_switch("socket-reuse-port"),
+    ignored_switch("socket-reuse-address"),
+    ignored_switch("enable-grpc-gateway"),
+    ignored("raft-read-timeout"),
+    ignored("raft-write-timeout"),
+    Flag { default: "InitialCorruptCheck=true", ..ignored("feature-gates") },
     // Clustering.
-    sets("initial-advertise-peer-urls", |s, v| urls::set(v, &mut s.advertise_peers)),
-    sets("initial-cluster", |s, v| s.some(v, |s| &mut s.cluster)),
-    sets("initial-cluster-state", |s, v| {
-        s.joins = match v {
+    setting("initial-advertise-peer-urls", |s, v| urls::parse_list(v, &mut s.advertise_peers)),
+    setting("initial-cluster", |s, v| s.set_optional(v, |s| &mut s.initial_cluster)),
+    setting("initial-cluster-state", |s, v| {
+        s.is_joining = match v {
             "new" => false,
             "existing" => true,
             _ => return Err("is neither new nor existing".into()),
         };
         Ok(())
     }),
-    sets("initial-cluster-token", |s, v| s.text(v, |s| &mut s.token)),
-    sets("advertise-client-urls", |s, v| urls::set(v, &mut s.advertise_clients)),
-    refused("discovery", "", DISCOVERY),
-    refused("discovery-token", "", DISCOVERY),
-    refused("discovery-endpoints", "", DISCOVERY),
-    refused("discovery-srv", "", DISCOVERY),
-    refused("discovery-srv-name", "", DISCOVERY),
-    idle("discovery-fallback"),
-    idle("discovery-proxy"),
-    idle("discovery-dial-timeout"),
-    idle("discovery-request-timeout"),
-    idle("discovery-keepalive-time"),
-    idle("discovery-keepalive-timeout"),
-    idle_switch("discovery-insecure-transport"),
-    idle_switch("discovery-insecure-skip-tls-verify"),
-    idle("discovery-cert"),
-    idle("discovery-key"),
-    idle("discovery-cacert"),
-    idle("discovery-user"),
-    idle("discovery-password"),
-    switches("strict-reconfig-check", |s, v| s.switch(v, |s| &mut s.is_reconfig_strict)),
-    idle_switch("pre-vote"),
-    sets("auto-compaction-retention", |s, v| s.text(v, |s| &mut s.retention)),
-    sets("auto-compaction-mode", |s, v| {
+    setting("initial-cluster-token", |s, v| s.set_string(v, |s| &mut s.cluster_token)),
+    setting("advertise-client-urls", |s, v| urls::parse_list(v, &mut s.advertise_clients)),
+    rejected("discovery", "", DISCOVERY_HINT),
+    rejected("discovery-token", "", DISCOVERY_HINT),
+    rejected("discovery-endpoints", "", DISCOVERY_HINT),
+    rejected("discovery-srv", "", DISCOVERY_HINT),
+    rejected("discovery-srv-name", "", DISCOVERY_HINT),
+    ignored("discovery-fallback"),
+    ignored("discovery-proxy"),
+    ignored("discovery-dial-timeout"),
+    ignored("discovery-request-timeout"),
+    ignored("discovery-keepalive-time"),
+    ignored("discovery-keepalive-timeout"),
+    ignored_switch("discovery-insecure-transport"),
+    ignored_switch("discovery-insecure-skip-tls-verify"),
+    ignored("discovery-cert"),
+    ignored("discovery-key"),
+    ignored("discovery-cacert"),
+    ignored("discovery-user"),
+    ignored("discovery-password"),
+    bool_setting("strict-reconfig-check", |s, v| s.set_bool(v, |s| &mut s.is_reconfig_strict)),
+    ignored_switch("pre-vote"),
+    setting("auto-compaction-retention", |s, v| s.set_string(v, |s| &mut s.retention)),
+    setting("auto-compaction-mode", |s, v| {
         s.keeps_revisions = match v {
             "periodic" => false,
             "revision" => true,
@@ -141,107 +140,108 @@ pub const FLAGS: &[Flag] = &[
         };
         Ok(())
     }),
-    idle("v2-deprecation"),
+    ignored("v2-deprecation"),
     // Security.
-    sets("cert-file", |s, v| s.path(v, |s| &mut s.clients.cert)),
-    sets("key-file", |s, v| s.path(v, |s| &mut s.clients.key)),
-    switches("client-cert-auth", |s, v| s.switch(v, |s| &mut s.clients.demands)),
-    lacks("client-cert-file", "", "the node makes no client connections"),
-    lacks("client-key-file", "", "the node makes no client connections"),
-    sets("client-crl-file", |s, v| s.path(v, |s| &mut s.clients.crl)),
-    sets("client-cert-allowed-hostname", |s, v| s.list(v, |s| &mut s.clients.hosts)),
+    setting("cert-file", |s, v| s.set_path(v, |s| &mut s.client_tls.cert)),
+    setting("key-file", |s, v| s.set_path(v, |s| &mut s.client_tls.key)),
+    bool_setting("client-cert-auth", |s, v| s.set_bool(v, |s| &mut s.client_tls.requires_cert)),
+    unsupported("client-cert-file", "", "the node makes no client connections"),
+    unsupported("client-key-file", "", "the node makes no client connections"),
+    setting("client-crl-file", |s, v| s.set_path(v, |s| &mut s.client_tls.crl)),
+    setting("client-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.client_tls.allowed_hosts)),
     // Only in the configuration file.
-    sets("client-cert-allowed-cn", |s, v| s.list(v, |s| &mut s.clients.names)),
-    sets("trusted-ca-file", |s, v| s.path(v, |s| &mut s.clients.ca)),
-    switches("auto-tls", |s, v| s.switch(v, |s| &mut s.clients.is_made)),
-    sets("peer-cert-file", |s, v| s.path(v, |s| &mut s.peers.cert)),
-    sets("peer-key-file", |s, v| s.path(v, |s| &mut s.peers.key)),
-    switches("peer-client-cert-auth", |s, v| s.switch(v, |s| &mut s.peers.demands)),
-    lacks("peer-client-cert-file", "", "peers are dialled with --peer-cert-file"),
-    lacks("peer-client-key-file", "", "peers are dialled with --peer-cert-file"),
-    sets("peer-trusted-ca-file", |s, v| s.path(v, |s| &mut s.peers.ca)),
-    sets("peer-cert-allowed-cn", |s, v| s.list(v, |s| &mut s.peers.names)),
-    sets("peer-cert-allowed-hostname", |s, v| s.list(v, |s| &mut s.peers.hosts)),
-    switches("peer-auto-tls", |s, v| s.switch(v, |s| &mut s.peers.is_made)),
-    sets("self-signed-cert-validity", |s, v| {
-        s.years = v.parse().ok().filter(|years| *years > 0).ok_or("is not a number of years")?;
+    setting("client-cert-allowed-cn", |s, v| s.set_list(v, |s| &mut s.client_tls.allowed_names)),
+    setting("trusted-ca-file", |s, v| s.set_path(v, |s| &mut s.client_tls.ca)),
+    bool_setting("auto-tls", |s, v| s.set_bool(v, |s| &mut s.client_tls.auto_tls)),
+    setting("peer-cert-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.cert)),
+    setting("peer-key-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.key)),
+    bool_setting("peer-client-cert-auth", |s, v| s.set_bool(v, |s| &mut s.peer_tls.requires_cert)),
+    unsupported("peer-client-cert-file", "", "peers are dialled with --peer-cert-file"),
+    unsupported("peer-client-key-file", "", "peers are dialled with --peer-cert-file"),
+    setting("peer-trusted-ca-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.ca)),
+    setting("peer-cert-allowed-cn", |s, v| s.set_list(v, |s| &mut s.peer_tls.allowed_names)),
+    setting("peer-cert-allowed-hostname", |s, v| s.set_list(v, |s| &mut s.peer_tls.allowed_hosts)),
+    bool_setting("peer-auto-tls", |s, v| s.set_bool(v, |s| &mut s.peer_tls.auto_tls)),
+    setting("self-signed-cert-validity", |s, v| {
+        s.cert_validity_years =
+            v.parse().ok().filter(|years| *years > 0).ok_or("is not a number of years")?;
         Ok(())
     }),
-    sets("peer-crl-file", |s, v| s.path(v, |s| &mut s.peers.crl)),
-    idle("cipher-suites"),
-    sets("cors", |s, v| s.list(v, |s| &mut s.origins)),
-    sets("host-whitelist", |s, v| s.list(v, |s| &mut s.hosts)),
-    sets("tls-min-version", |s, v| {
-        s.is_strict = match v {
+    setting("peer-crl-file", |s, v| s.set_path(v, |s| &mut s.peer_tls.crl)),
+    ignored("cipher-suites"),
+    setting("cors", |s, v| s.set_list(v, |s| &mut s.cors_origins)),
+    setting("host-whitelist", |s, v| s.set_list(v, |s| &mut s.allowed_hosts)),
+    setting("tls-min-version", |s, v| {
+        s.tls13_only = match v {
             "TLS1.2" => false,
             "TLS1.3" => true,
             _ => return Err("is neither TLS1.2 nor TLS1.3".into()),
         };
         Ok(())
     }),
-    idle("tls-max-version"),
+    ignored("tls-max-version"),
     // Authentication.
-    sets("auth-token", |s, v| s.some(v, |s| &mut s.keys.doors.etcd.etcd_auth_token)),
-    lacks("bcrypt-cost", "10", "it is 10"),
-    sets("auth-token-ttl", |s, v| s.number(v, |s| &mut s.token_ttl_s)),
+    setting("auth-token", |s, v| s.set_optional(v, |s| &mut s.args.doors.etcd.etcd_auth_token)),
+    unsupported("bcrypt-cost", "10", "it is 10"),
+    setting("auth-token-ttl", |s, v| s.set_number(v, |s| &mut s.token_ttl_s)),
     // Monitoring and logs.
-    idle_switch("enable-pprof"),
-    idle("metrics"),
-    sets("listen-metrics-urls", |s, v| urls::set(v, &mut s.listen_metrics)),
-    idle("logger"),
-    lacks("log-outputs", "default", "the log goes to standard error"),
-    sets("log-level", |s, v| {
-        s.keys.log = match v {
+    ignored_switch("enable-pprof"),
+    ignored("metrics"),
+    setting("listen-metrics-urls", |s, v| urls::parse_list(v, &mut s.listen_metrics)),
+    ignored("logger"),
+    unsupported("log-outputs", "default", "the log goes to standard error"),
+    setting("log-level", |s, v| {
+        s.args.log = match v {
             "debug" | "info" | "warn" | "error" => Some(v.to_owned()),
             "panic" | "fatal" => Some("error".to_owned()),
             _ => return Err("is none of debug, info, warn, error, panic and fatal".into()),
         };
         Ok(())
     }),
-    idle("log-format"),
-    idle_switch("enable-log-rotation"),
-    idle("log-rotation-config-json"),
-    idle("warning-unary-request-duration"),
-    idle_switch("enable-distributed-tracing"),
-    idle("distributed-tracing-address"),
-    idle("distributed-tracing-service-name"),
-    idle("distributed-tracing-instance-id"),
-    idle("distributed-tracing-sampling-rate"),
+    ignored("log-format"),
+    ignored_switch("enable-log-rotation"),
+    ignored("log-rotation-config-json"),
+    ignored("warning-unary-request-duration"),
+    ignored_switch("enable-distributed-tracing"),
+    ignored("distributed-tracing-address"),
+    ignored("distributed-tracing-service-name"),
+    ignored("distributed-tracing-instance-id"),
+    ignored("distributed-tracing-sampling-rate"),
     // Features.
-    idle("corrupt-check-time"),
-    // The members always compare their digests after a start.
-    switches("initial-corrupt-check", |_, _| Ok(())),
-    idle_switch("compact-hash-check-enabled"),
-    idle("compact-hash-check-time"),
-    idle("compaction-batch-limit"),
-    idle("compaction-sleep-interval"),
-    idle_switch("peer-skip-client-san-verification"),
+    ignored("corrupt-check-time"),
+    // Always enabled, because the members compare their digests after every start.
+    bool_setting("initial-corrupt-check", |_, _| Ok(())),
+    ignored_switch("compact-hash-check-enabled"),
+    ignored("compact-hash-check-time"),
+    ignored("compaction-batch-limit"),
+    ignored("compaction-sleep-interval"),
+    ignored_switch("peer-skip-client-san-verification"),
     Flag {
         name: "watch-progress-notify-interval",
-        takes: ValueKind::Span,
-        usual: "",
-        effect: Effect::Sets(|s, v| {
-            s.progress = Some(span(v)?);
+        value_kind: ValueKind::Duration,
+        default: "",
+        effect: Effect::Set(|s, v| {
+            s.progress_interval = Some(parse_duration(v)?);
             Ok(())
         }),
     },
-    idle("warning-apply-duration"),
-    idle("bootstrap-defrag-threshold-megabytes"),
-    idle("max-learners"),
-    idle("downgrade-check-time"),
-    idle("snapshot-catchup-entries"),
-    idle_switch("enable-lease-checkpoint"),
-    idle_switch("enable-lease-checkpoint-persist"),
-    idle_switch("txn-mode-write-with-shared-buffer"),
-    idle_switch("stop-grpc-service-on-defrag"),
-    switches("enable-v2", |s, v| s.switch(v, |s| &mut s.has_v2)),
-    switches("force-new-cluster", |s, v| s.switch(v, |s| &mut s.forces)),
-    refused_switch("unsafe-no-fsync", "a loss of power would lose acknowledged writes; leave it out"),
-    // Additional to etcd's.
-    sets("quorate-config", |s, v| s.path(v, |s| &mut s.more)),
+    ignored("warning-apply-duration"),
+    ignored("bootstrap-defrag-threshold-megabytes"),
+    ignored("max-learners"),
+    ignored("downgrade-check-time"),
+    ignored("snapshot-catchup-entries"),
+    ignored_switch("enable-lease-checkpoint"),
+    ignored_switch("enable-lease-checkpoint-persist"),
+    ignored_switch("txn-mode-write-with-shared-buffer"),
+    ignored_switch("stop-grpc-service-on-defrag"),
+    bool_setting("enable-v2", |s, v| s.set_bool(v, |s| &mut s.has_v2)),
+    bool_setting("force-new-cluster", |s, v| s.set_bool(v, |s| &mut s.force_new_cluster)),
+    rejected_switch("unsafe-no-fsync", "a loss of power would lose acknowledged writes; leave it out"),
+    // An extension that etcd does not have.
+    setting("quorate-config", |s, v| s.set_path(v, |s| &mut s.extra_config)),
 ];
 
-/// In releases before 3.6 some names begin with `experimental-`.
+/// Looks up a flag by name. Ignores the prefix `experimental-`, which some flags have before etcd 3.6.
 pub fn find(name: &str) -> Option<&'static Flag> {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
     FLAGS.iter().find(|flag| flag.name == name)
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn the_documentation_lists_the_mapped_flags() {
         let text = include_str!("../../doors/etcd/README.md");
-        for flag in FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Sets(_) | Effect::Refused(_))) {
+        for flag in FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Set(_) | Effect::Rejected(_))) {
             assert!(
                 text.contains(&format!("`{}`", flag.name)),
                 "src/doors/etcd/README.md does not name {}",

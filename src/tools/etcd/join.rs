@@ -1,39 +1,39 @@
-//! A node with an empty directory asks the members in its flags who belongs to the cluster. A node that joins learns its id from
-//! them. A former member whose disk is lost gets an error.
+//! A node with an empty data directory queries the members in `--initial-cluster` for the membership. A joining node learns its
+//! id this way. A former member that has lost its disk gets an error.
 
 use std::time::{Duration, Instant};
 
 use quorate_base::{ClusterId, Incarnation, Member, Membership, NodeId};
 use quorate_tls as tls;
 
-use crate::tools::discovery::{self, Answer};
-use crate::tools::etcd::settings::Plan;
+use crate::tools::discovery::{self, MembersResult};
+use crate::tools::etcd::settings::StartupPlan;
 use crate::tools::etcd::urls::Url;
 
 /// How long to wait until a member knows this node. A recent `etcdctl member add` may not have reached all members yet.
-const KNOWN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The cluster of this node, and its id there.
-pub fn find(plan: &Plan) -> Result<(ClusterId, NodeId), String> {
-    let (begin, own, mut known) = (Instant::now(), &plan.own, false);
+/// Returns the cluster id and the node id that the cluster has assigned to this joining node.
+pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId), String> {
+    let (start, own_url, mut has_member_list) = (Instant::now(), &plan.own_url, false);
     loop {
         let mut errors = Vec::new();
-        for (url, answer) in ask(plan)? {
-            match answer {
-                Ok((cluster, members)) => match itself(&members, own) {
-                    Some(member) if member.incarnation == Incarnation::OPEN => {
+        for (url, response) in query_members(plan)? {
+            match response {
+                Ok((cluster, members)) => match find_self(&members, own_url) {
+                    Some(member) if member.incarnation == Incarnation::UNKNOWN => {
                         return Ok((cluster, member.id));
                     }
-                    Some(member) => return Err(was_here(plan, member)),
-                    None => known |= !members.members().is_empty(),
+                    Some(member) => return Err(already_member_error(plan, member)),
+                    None => has_member_list |= !members.members().is_empty(),
                 },
-                Err(why) => errors.push(format!("{url}: {why}")),
+                Err(error) => errors.push(format!("{url}: {error}")),
             }
         }
-        if begin.elapsed() > KNOWN {
-            return Err(match known {
+        if start.elapsed() > JOIN_TIMEOUT {
+            return Err(match has_member_list {
                 true => format!(
-                    "the members do not know {own}; add it first: etcdctl member add {} --peer-urls={own}",
+                    "the members do not know {own_url}; add it first: etcdctl member add {} --peer-urls={own_url}",
                     plan.config.doors.etcd.name.as_deref().unwrap_or_default()
                 ),
                 false => {
@@ -45,42 +45,43 @@ pub fn find(plan: &Plan) -> Result<(ClusterId, NodeId), String> {
     }
 }
 
-/// If the cluster runs and has this founder's incarnation on record, the founder has lost its disk. Members that do not answer
-/// have not started yet, either.
-pub fn check_founder(plan: &Plan) -> Result<(), String> {
-    for (_, answer) in ask(plan)? {
-        if let Ok((cluster, members)) = answer
+/// Fails if the running cluster has already recorded an incarnation for this founder, which means that the founder has lost its
+/// disk. Members that do not respond are assumed not to have started yet.
+pub fn check_founder(plan: &StartupPlan) -> Result<(), String> {
+    for (_, response) in query_members(plan)? {
+        if let Ok((cluster, members)) = response
             && Some(cluster) == plan.config.cluster
-            && let Some(member) = itself(&members, &plan.own)
-            && member.incarnation != Incarnation::OPEN
+            && let Some(member) = find_self(&members, &plan.own_url)
+            && member.incarnation != Incarnation::UNKNOWN
         {
-            return Err(was_here(plan, member));
+            return Err(already_member_error(plan, member));
         }
     }
     Ok(())
 }
 
-fn itself<'m>(members: &'m Membership, own: &Url) -> Option<&'m Member> {
-    members.members().iter().find(|member| member.address == own.place)
+fn find_self<'m>(members: &'m Membership, own_url: &Url) -> Option<&'m Member> {
+    members.members().iter().find(|member| member.address == own_url.address)
 }
 
-fn was_here(plan: &Plan, member: &Member) -> String {
-    let (name, own) = (plan.config.doors.etcd.name.as_deref().unwrap_or_default(), &plan.own);
+fn already_member_error(plan: &StartupPlan, member: &Member) -> String {
+    let (name, own_url) = (plan.config.doors.etcd.name.as_deref().unwrap_or_default(), &plan.own_url);
     format!(
-        "{own} is member {} already, with another data directory than {}, which is empty. If that one is lost: etcdctl member \
-         remove it, etcdctl member add {name} --peer-urls={own}, then start with --initial-cluster-state=existing",
+        "{own_url} is member {} already, with another data directory than {}, which is empty. If that one is lost: etcdctl member \
+         remove it, etcdctl member add {name} --peer-urls={own_url}, then start with --initial-cluster-state=existing",
         member.id,
-        plan.config.data.display()
+        plan.config.data_dir.display()
     )
 }
 
-fn ask(plan: &Plan) -> Result<Vec<(Url, Answer)>, String> {
-    let paths = plan.config.by_host.as_ref().and_then(|by_host| by_host.peers.as_ref());
-    let trust = |paths: &tls::Paths| match &paths.ca {
-        Some(ca) => tls::client(ca, Some((&paths.cert, &paths.key))),
-        None => Ok(tls::client_of_anybody()),
+fn query_members(plan: &StartupPlan) -> Result<Vec<(Url, MembersResult)>, String> {
+    let paths = plan.config.host_tls.as_ref().and_then(|host_tls| host_tls.peers.as_ref());
+    let client_config = |paths: &tls::TlsOptions| match &paths.ca {
+        Some(ca) => tls::client_config(ca, Some((&paths.cert, &paths.key))),
+        None => Ok(tls::insecure_client_config()),
     };
-    let tls = paths.map(trust).transpose().map_err(|why| why.to_string())?;
-    let answers = discovery::ask(&plan.config, tls.as_ref(), plan.others.iter().map(|url| &*url.place))?;
-    Ok(plan.others.iter().cloned().zip(answers).collect())
+    let tls = paths.map(client_config).transpose().map_err(|error| error.to_string())?;
+    let responses =
+        discovery::query_members(&plan.config, tls.as_ref(), plan.peer_urls.iter().map(|url| &*url.address))?;
+    Ok(plan.peer_urls.iter().cloned().zip(responses).collect())
 }

@@ -1,19 +1,20 @@
-//! Reads the settings: flags in Go's syntax, environment variables, or a file; and decides which apply.
+//! Reads the settings from flags in Go's syntax, from environment variables, or from a file.
 //!
-//! As in etcd, a configuration file replaces all other settings, and a flag whose variable is also set is refused.
+//! As in etcd, a configuration file overrides all other settings, and setting both a flag and its environment variable is an
+//! error.
 
 use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::tools::etcd::flags::{FLAGS, Flag, ValueKind, find};
 
-/// Why the server does not start.
+/// The reason to exit without starting the server.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum EarlyExit {
     Help,
     Version,
     /// The command line is invalid.
     Usage(String),
-    Refused(String),
+    Invalid(String),
 }
 
 /// Each flag with its value as text.
@@ -30,88 +31,99 @@ impl std::fmt::Debug for Flag {
     }
 }
 
-const FILE: &str = "config-file";
+const CONFIG_FILE_FLAG: &str = "config-file";
 
 pub fn read(
     args: &[String],
     environment: &[(String, String)],
-    file: impl Fn(&str) -> std::io::Result<String>,
-) -> Result<RawSettings, Stop> {
-    let (values, from_flag) = command_line(args)?;
-    let from_variable =
-        || environment.iter().find(|(key, _)| *key == variable(FILE)).map(|(_, path)| path.clone());
+    read_file: impl Fn(&str) -> std::io::Result<String>,
+) -> Result<RawSettings, EarlyExit> {
+    let (values, from_flag) = parse_command_line(args)?;
+    let from_variable = || {
+        environment.iter().find(|(key, _)| *key == env_name(CONFIG_FILE_FLAG)).map(|(_, path)| path.clone())
+    };
     if let Some(path) = from_flag.or_else(from_variable).filter(|path| !path.is_empty()) {
-        let at = |why: String| Stop::Refused(format!("{path}: {why}; check --{FILE}"));
-        let text = file(&path).map_err(|why| at(format!("cannot be read: {why}")))?;
-        return from_yaml(&text).map_err(at);
+        let file_error =
+            |error: String| EarlyExit::Invalid(format!("{path}: {error}; check --{CONFIG_FILE_FLAG}"));
+        let text = read_file(&path).map_err(|error| file_error(format!("cannot be read: {error}")))?;
+        return from_yaml(&text).map_err(file_error);
     }
     let mut raw = RawSettings { values, unknown: Vec::new() };
-    let typed = raw.values.len();
+    let explicit = raw.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
-        match FLAGS.iter().find(|flag| variable(flag.name) == *key || variable(&old(flag.name)) == *key) {
-            Some(flag) if raw.values[..typed].iter().any(|(typed, _)| typed.name == flag.name) => {
-                return Err(Stop::Refused(format!(
+        match FLAGS
+            .iter()
+            .find(|flag| env_name(flag.name) == *key || env_name(&experimental_name(flag.name)) == *key)
+        {
+            Some(flag) if raw.values[..explicit].iter().any(|(explicit, _)| explicit.name == flag.name) => {
+                return Err(EarlyExit::Invalid(format!(
                     "--{} and {key} are both given; unset the variable or leave out the flag",
                     flag.name
                 )));
             }
             Some(_) if value.is_empty() => {}
-            Some(flag) => raw.values.push((flag, checked(flag, value.clone()).map_err(Stop::Refused)?)),
+            Some(flag) => {
+                raw.values.push((flag, normalize(flag, value.clone()).map_err(EarlyExit::Invalid)?))
+            }
             None => raw.unknown.push(key.clone()),
         }
     }
     Ok(raw)
 }
 
-fn variable(name: &str) -> String {
+fn env_name(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-fn old(name: &str) -> String {
+fn experimental_name(name: &str) -> String {
     format!("experimental-{name}")
 }
 
 type Values = Vec<(&'static Flag, String)>;
 
 /// Parses `-flag`, `--flag=value` and `--flag value`. Returns the path of the configuration file separately.
-fn command_line(args: &[String]) -> Result<(Values, Option<String>), Stop> {
+fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>), EarlyExit> {
     let (mut values, mut path) = (Vec::new(), None);
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
-        let bare = arg.strip_prefix('-').filter(|rest| !rest.is_empty());
-        let Some(bare) = bare else { return Err(Stop::Refused(format!("{arg:?} is not a valid flag"))) };
-        let bare = bare.strip_prefix('-').unwrap_or(bare);
-        if bare.is_empty() {
+        let stripped = arg.strip_prefix('-').filter(|rest| !rest.is_empty());
+        let Some(stripped) = stripped else {
+            return Err(EarlyExit::Invalid(format!("{arg:?} is not a valid flag")));
+        };
+        let stripped = stripped.strip_prefix('-').unwrap_or(stripped);
+        if stripped.is_empty() {
             match rest.next() {
-                Some(stray) => return Err(Stop::Refused(format!("{stray:?} is not a valid flag"))),
+                Some(stray) => return Err(EarlyExit::Invalid(format!("{stray:?} is not a valid flag"))),
                 None => break,
             }
         }
-        if bare.starts_with(['-', '=']) {
-            return Err(Stop::Usage(format!("bad flag syntax: {arg}")));
+        if stripped.starts_with(['-', '=']) {
+            return Err(EarlyExit::Usage(format!("bad flag syntax: {arg}")));
         }
-        let (name, given) =
-            bare.split_once('=').map_or((bare, None), |(name, value)| (name, Some(value.to_owned())));
+        let (name, inline_value) =
+            stripped.split_once('=').map_or((stripped, None), |(name, value)| (name, Some(value.to_owned())));
         let flag = match name {
-            "help" | "h" => return Err(Stop::Help),
-            "version" => return Err(Stop::Version),
-            FILE => None,
+            "help" | "h" => return Err(EarlyExit::Help),
+            "version" => return Err(EarlyExit::Version),
+            CONFIG_FILE_FLAG => None,
             _ => Some(
-                find(name).ok_or_else(|| Stop::Usage(format!("flag provided but not defined: -{name}")))?,
+                find(name)
+                    .ok_or_else(|| EarlyExit::Usage(format!("flag provided but not defined: -{name}")))?,
             ),
         };
-        let value = match given {
+        let value = match inline_value {
             Some(value) => value,
-            None if flag.is_some_and(|flag| flag.takes == ValueKind::Bool) => "true".to_owned(),
-            None => {
-                rest.next().cloned().ok_or_else(|| Stop::Usage(format!("flag needs an argument: -{name}")))?
-            }
+            None if flag.is_some_and(|flag| flag.value_kind == ValueKind::Bool) => "true".to_owned(),
+            None => rest
+                .next()
+                .cloned()
+                .ok_or_else(|| EarlyExit::Usage(format!("flag needs an argument: -{name}")))?,
         };
         match flag {
             None => path = Some(value),
             Some(flag) => {
                 values.retain(|(other, _): &(&Flag, String)| other.name != flag.name);
-                values.push((flag, checked(flag, value).map_err(Stop::Usage)?));
+                values.push((flag, normalize(flag, value).map_err(EarlyExit::Usage)?));
             }
         }
     }
@@ -119,9 +131,9 @@ fn command_line(args: &[String]) -> Result<(Values, Option<String>), Stop> {
 }
 
 /// Normalizes a boolean value to `true` or `false`.
-fn checked(flag: &Flag, value: String) -> Result<String, String> {
-    match (flag.takes, &value[..]) {
-        (ValueKind::Text | ValueKind::Span, _) => Ok(value),
+fn normalize(flag: &Flag, value: String) -> Result<String, String> {
+    match (flag.value_kind, &value[..]) {
+        (ValueKind::Text | ValueKind::Duration, _) => Ok(value),
         (ValueKind::Bool, "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok("true".into()),
         (ValueKind::Bool, "0" | "f" | "F" | "false" | "FALSE" | "False") => Ok("false".into()),
         (ValueKind::Bool, _) => {
@@ -130,9 +142,10 @@ fn checked(flag: &Flag, value: String) -> Result<String, String> {
     }
 }
 
-/// The keys are the names of the flags, except in the two groups for certificates.
+/// Parses a configuration file. Its keys are the flag names, except in the nested sections for TLS and discovery.
 fn from_yaml(text: &str) -> Result<RawSettings, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|why| format!("it is not valid YAML: {why}"))?;
+    let documents =
+        YamlLoader::load_from_str(text).map_err(|error| format!("it is not valid YAML: {error}"))?;
     let mut raw = RawSettings::default();
     let keys = match documents.into_iter().next() {
         None | Some(Yaml::Null) => return Ok(raw),
@@ -141,12 +154,12 @@ fn from_yaml(text: &str) -> Result<RawSettings, String> {
     };
     for (key, value) in keys {
         let Some(key) = key.into_string() else { continue };
-        let group = match &key[..] {
+        let prefix = match &key[..] {
             "client-transport-security" => "",
             "peer-transport-security" => "peer-",
             "discovery-config" => "discovery-",
             _ => {
-                raw.take(&key, &key, value)?;
+                raw.add_yaml_value(&key, &key, value)?;
                 continue;
             }
         };
@@ -155,41 +168,45 @@ fn from_yaml(text: &str) -> Result<RawSettings, String> {
         };
         for (name, value) in inner {
             let Some(name) = name.into_string() else { continue };
-            let flag = match (&name[..], group) {
+            let flag = match (&name[..], prefix) {
                 ("allowed-cn", "peer-") => "peer-cert-allowed-cn".to_owned(),
                 ("allowed-hostname", "peer-") => "peer-cert-allowed-hostname".to_owned(),
                 ("allowed-cn" | "allowed-hostname", "") => format!("client-cert-{name}"),
-                _ => format!("{group}{name}"),
+                _ => format!("{prefix}{name}"),
             };
-            raw.take(&flag, &format!("{key}.{name}"), value)?;
+            raw.add_yaml_value(&flag, &format!("{key}.{name}"), value)?;
         }
     }
     Ok(raw)
 }
 
 impl RawSettings {
-    fn take(&mut self, name: &str, shown: &str, value: Yaml) -> Result<(), String> {
+    fn add_yaml_value(&mut self, name: &str, display_name: &str, value: Yaml) -> Result<(), String> {
         let Some(flag) = find(name) else {
-            self.unknown.push(shown.to_owned());
+            self.unknown.push(display_name.to_owned());
             return Ok(());
         };
-        let Some(text) = plain(value) else { return Err(format!("{shown} has no plain value")) };
+        let Some(text) = yaml_to_string(value) else {
+            return Err(format!("{display_name} has no plain value"));
+        };
         if !text.is_empty() {
-            let text = if flag.takes == ValueKind::Span { format!("{text}ns") } else { text };
-            self.values.push((flag, checked(flag, text)?));
+            let text = if flag.value_kind == ValueKind::Duration { format!("{text}ns") } else { text };
+            self.values.push((flag, normalize(flag, text)?));
         }
         Ok(())
     }
 }
 
-/// `None`: the value is a mapping.
-fn plain(value: Yaml) -> Option<String> {
+/// Converts a scalar or a list into the text of a flag value. Returns `None` for other values.
+fn yaml_to_string(value: Yaml) -> Option<String> {
     match value {
         Yaml::Real(text) | Yaml::String(text) => Some(text),
         Yaml::Integer(number) => Some(number.to_string()),
         Yaml::Boolean(is_on) => Some(is_on.to_string()),
         Yaml::Null => Some(String::new()),
-        Yaml::Array(all) => Some(all.into_iter().map(plain).collect::<Option<Vec<_>>>()?.join(",")),
+        Yaml::Array(items) => {
+            Some(items.into_iter().map(yaml_to_string).collect::<Option<Vec<_>>>()?.join(","))
+        }
         Yaml::Hash(_) | Yaml::Alias(_) | Yaml::BadValue => None,
     }
 }
@@ -198,11 +215,11 @@ fn plain(value: Yaml) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn parsed(
+    fn parse_args(
         args: &[&str],
         environment: &[(&str, &str)],
         file: &str,
-    ) -> Result<Vec<(&'static str, String)>, Stop> {
+    ) -> Result<Vec<(&'static str, String)>, EarlyExit> {
         let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let raw = read(&args, &environment, |_| Ok(file.to_owned()))?;
@@ -210,7 +227,7 @@ mod tests {
         Ok(raw.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
     }
 
-    fn all(pairs: &[(&'static str, &str)]) -> Result<Vec<(&'static str, String)>, Stop> {
+    fn ok_pairs(pairs: &[(&'static str, &str)]) -> Result<Vec<(&'static str, String)>, EarlyExit> {
         Ok(pairs.iter().map(|(name, value)| (*name, value.to_string())).collect())
     }
 
@@ -218,46 +235,46 @@ mod tests {
     fn go_flag_syntax_is_parsed() {
         let args =
             ["-name", "a", "--name=b", "--client-cert-auth", "--data-dir", "-d", "-peer-client-cert-auth=F"];
-        let wanted = [
+        let expected = [
             ("name", "b"),
             ("client-cert-auth", "true"),
             ("data-dir", "-d"),
             ("peer-client-cert-auth", "false"),
         ];
-        assert_eq!(parsed(&args, &[], ""), all(&wanted));
+        assert_eq!(parse_args(&args, &[], ""), ok_pairs(&expected));
         assert_eq!(
-            parsed(&["--experimental-initial-corrupt-check=true"], &[], ""),
-            all(&[("initial-corrupt-check", "true")])
+            parse_args(&["--experimental-initial-corrupt-check=true"], &[], ""),
+            ok_pairs(&[("initial-corrupt-check", "true")])
         );
     }
 
     /// The error messages are etcd's.
     #[test]
-    fn flags_that_etcd_refuses_are_refused() {
-        let usage = |text: &str| Err(Stop::Usage(text.into()));
-        assert_eq!(parsed(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
-        assert_eq!(parsed(&["--name"], &[], ""), usage("flag needs an argument: -name"));
-        assert_eq!(parsed(&["---name"], &[], ""), usage("bad flag syntax: ---name"));
-        let parse = "invalid boolean value \"perhaps\" for -client-cert-auth: parse error";
-        assert_eq!(parsed(&["--client-cert-auth=perhaps"], &[], ""), usage(parse));
+    fn flags_that_etcd_rejects_are_rejected() {
+        let usage = |text: &str| Err(EarlyExit::Usage(text.into()));
+        assert_eq!(parse_args(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
+        assert_eq!(parse_args(&["--name"], &[], ""), usage("flag needs an argument: -name"));
+        assert_eq!(parse_args(&["---name"], &[], ""), usage("bad flag syntax: ---name"));
+        let parse_error = "invalid boolean value \"perhaps\" for -client-cert-auth: parse error";
+        assert_eq!(parse_args(&["--client-cert-auth=perhaps"], &[], ""), usage(parse_error));
         for stray in [&["stray"][..], &["--client-cert-auth", "true"], &["--", "x"], &["-"]] {
             assert!(
-                matches!(parsed(stray, &[], ""), Err(Stop::Refused(why)) if why.contains("not a valid flag"))
+                matches!(parse_args(stray, &[], ""), Err(EarlyExit::Invalid(error)) if error.contains("not a valid flag"))
             );
         }
-        assert_eq!(parsed(&["--version"], &[], ""), Err(Stop::Version));
-        assert_eq!(parsed(&["-h"], &[], ""), Err(Stop::Help));
+        assert_eq!(parse_args(&["--version"], &[], ""), Err(EarlyExit::Version));
+        assert_eq!(parse_args(&["-h"], &[], ""), Err(EarlyExit::Help));
     }
 
     #[test]
     fn environment_variables_supply_missing_flags() {
         let environment = [("ETCD_NAME", "a"), ("ETCD_PORT", "tcp://"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
         assert_eq!(
-            parsed(&["--log-level=warn"], &environment, ""),
-            all(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")])
+            parse_args(&["--log-level=warn"], &environment, ""),
+            ok_pairs(&[("log-level", "warn"), ("name", "a"), ("?", "ETCD_PORT")])
         );
         assert!(
-            matches!(parsed(&["--name=b"], &environment, ""), Err(Stop::Refused(why)) if why.contains("ETCD_NAME"))
+            matches!(parse_args(&["--name=b"], &environment, ""), Err(EarlyExit::Invalid(error)) if error.contains("ETCD_NAME"))
         );
     }
 
@@ -266,7 +283,7 @@ mod tests {
         let file = "name: 'a b'\nheartbeat-interval: 100\nwatch-progress-notify-interval: 5000000000\nlog-outputs: [stderr]\n\
             listen-client-urls: http://a:1,http://b:2 # two\nwal-dir:\nodd: 1\nclient-transport-security:\n  \
             client-cert-auth: true\npeer-transport-security:\n  cert-file: p.pem\n";
-        let wanted = [
+        let expected = [
             ("name", "a b"),
             ("heartbeat-interval", "100"),
             ("watch-progress-notify-interval", "5000000000ns"),
@@ -277,10 +294,13 @@ mod tests {
             ("?", "odd"),
         ];
         assert_eq!(
-            parsed(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file),
-            all(&wanted)
+            parse_args(&["--name=x", "--config-file", "f"], &[("ETCD_LOG_LEVEL", "odd")], file),
+            ok_pairs(&expected)
         );
-        assert_eq!(parsed(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"), all(&[("name", "j")]));
-        assert!(matches!(parsed(&["--config-file=f"], &[], "a: [\n"), Err(Stop::Refused(_))));
+        assert_eq!(
+            parse_args(&[], &[("ETCD_CONFIG_FILE", "f")], "{\"name\": \"j\"}"),
+            ok_pairs(&[("name", "j")])
+        );
+        assert!(matches!(parse_args(&["--config-file=f"], &[], "a: [\n"), Err(EarlyExit::Invalid(_))));
     }
 }

@@ -1,4 +1,4 @@
-//! URLs in etcd's flags: a scheme that says whether the port uses TLS, a host and a port.
+//! URLs in etcd's flags. Each has a host, a port, and a scheme that determines whether TLS is used.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,13 +10,13 @@ pub struct Url {
     pub is_tls: bool,
     pub is_unix: bool,
     /// HOST:PORT, with an IPv6 address in brackets; or the path of a Unix socket.
-    pub place: String,
+    pub address: String,
 }
 
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.is_unix { "unix" } else { "http" };
-        write!(f, "{scheme}{}://{}", if self.is_tls { "s" } else { "" }, self.place)
+        write!(f, "{scheme}{}://{}", if self.is_tls { "s" } else { "" }, self.address)
     }
 }
 
@@ -24,35 +24,35 @@ impl std::str::FromStr for Url {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Url, String> {
-        let (scheme, place) = text.split_once("://").ok_or_else(|| format!("{text:?} is not a URL"))?;
+        let (scheme, address) = text.split_once("://").ok_or_else(|| format!("{text:?} is not a URL"))?;
         let is_tls = match scheme {
             "http" => false,
             "https" => true,
-            "unix" | "unixs" if !place.is_empty() => {
-                return Ok(Url { is_tls: scheme == "unixs", is_unix: true, place: place.to_owned() });
+            "unix" | "unixs" if !address.is_empty() => {
+                return Ok(Url { is_tls: scheme == "unixs", is_unix: true, address: address.to_owned() });
             }
             _ => return Err(format!("{text}: its scheme is none of http, https, unix and unixs")),
         };
-        let place = place.strip_suffix('/').unwrap_or(place);
-        let is_whole = place.rsplit_once(':').is_some_and(|(host, port)| {
-            !host.is_empty() && port.parse::<u16>().is_ok() && !place.contains('/')
+        let address = address.strip_suffix('/').unwrap_or(address);
+        let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok() && !address.contains('/')
         });
-        if !is_whole {
+        if !is_valid {
             return Err(format!("{text} is not of the form http://HOST:PORT"));
         }
-        Ok(Url { is_tls, is_unix: false, place: place.to_owned() })
+        Ok(Url { is_tls, is_unix: false, address: address.to_owned() })
     }
 }
 
 impl Url {
     pub fn host(&self) -> &str {
-        host_of(&self.place)
+        host_of(&self.address)
     }
 
     /// The address to listen at. As in etcd, the host must be an IP address or localhost.
-    pub fn bind(&self) -> Result<SocketAddr, String> {
+    pub fn bind_address(&self) -> Result<SocketAddr, String> {
         let port = self
-            .place
+            .address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse().ok())
             .expect("it was read with one");
@@ -64,8 +64,8 @@ impl Url {
     }
 }
 
-/// Parses a list with commas, and removes duplicates.
-pub fn set(text: &str, into: &mut Option<Vec<Url>>) -> Result<(), String> {
+/// Parses a comma-separated list of URLs and removes duplicates.
+pub fn parse_list(text: &str, target: &mut Option<Vec<Url>>) -> Result<(), String> {
     let mut urls: Vec<Url> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let url = part.parse()?;
@@ -73,27 +73,27 @@ pub fn set(text: &str, into: &mut Option<Vec<Url>>) -> Result<(), String> {
             urls.push(url);
         }
     }
-    *into = Some(urls);
+    *target = Some(urls);
     Ok(())
 }
 
-/// Parses `NAME=URL,NAME=URL`, sorted by name, so that every node assigns the same ids. A member with several URLs appears
-/// several times.
-pub fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
-    let mut all: Vec<(String, Vec<Url>)> = Vec::new();
+/// Parses `NAME=URL,NAME=URL`, where a name may repeat to give a member several URLs. The result is sorted by name, so that every
+/// node assigns the same ids.
+pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+    let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, url) = part
             .split_once('=')
             .filter(|(name, _)| !name.is_empty())
             .ok_or_else(|| format!("{part:?} is not NAME=URL"))?;
         let url = url.parse()?;
-        match all.iter_mut().find(|(known, _)| known == name) {
+        match members.iter_mut().find(|(existing, _)| existing == name) {
             Some((_, urls)) => urls.push(url),
-            None => all.push((name.to_owned(), vec![url])),
+            None => members.push((name.to_owned(), vec![url])),
         }
     }
-    all.sort_by(|(a, _), (b, _)| a.cmp(b));
-    Ok(all)
+    members.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(members)
 }
 
 #[cfg(test)]
@@ -104,10 +104,12 @@ mod tests {
     fn a_url_gives_the_address_and_whether_to_use_tls() {
         let url: Url = "https://[::1]:2379/".parse().unwrap();
         assert_eq!((url.is_tls, url.host(), url.to_string()), (true, "::1", "https://[::1]:2379".into()));
-        assert_eq!(url.bind(), Ok("[::1]:2379".parse().unwrap()));
-        let named: Url = "http://localhost:1".parse().unwrap();
-        assert_eq!(named.bind(), Ok("127.0.0.1:1".parse().unwrap()));
-        assert!("http://a.example:1".parse::<Url>().unwrap().bind().unwrap_err().contains("expected IP"));
+        assert_eq!(url.bind_address(), Ok("[::1]:2379".parse().unwrap()));
+        let localhost: Url = "http://localhost:1".parse().unwrap();
+        assert_eq!(localhost.bind_address(), Ok("127.0.0.1:1".parse().unwrap()));
+        assert!(
+            "http://a.example:1".parse::<Url>().unwrap().bind_address().unwrap_err().contains("expected IP")
+        );
         for bad in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
             assert!(bad.parse::<Url>().is_err(), "{bad}");
         }
@@ -115,9 +117,9 @@ mod tests {
 
     #[test]
     fn founder_ids_do_not_depend_on_the_order_of_the_list() {
-        let one = members("b=http://b:1,a=http://a:1,b=http://b:2").unwrap();
-        let names: Vec<_> = one.iter().map(|(name, urls)| (&name[..], urls.len())).collect();
+        let parsed = parse_members("b=http://b:1,a=http://a:1,b=http://b:2").unwrap();
+        let names: Vec<_> = parsed.iter().map(|(name, urls)| (&name[..], urls.len())).collect();
         assert_eq!(names, [("a", 1), ("b", 2)]);
-        assert!(members("http://b:1").is_err() && members("=http://b:1").is_err());
+        assert!(parse_members("http://b:1").is_err() && parse_members("=http://b:1").is_err());
     }
 }

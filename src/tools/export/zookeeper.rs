@@ -15,24 +15,24 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<(), String> {
-    let inner = args.datadir.join("version-2");
-    let at = |why: std::io::Error| format!("{}: {why}", inner.display());
-    fs::create_dir_all(&inner).map_err(at)?;
-    if fs::read_dir(&inner).map_err(at)?.next().is_some() {
-        return Err(format!("{}: there is data already; name another directory", inner.display()));
+    let version_dir = args.datadir.join("version-2");
+    let with_path = |error: std::io::Error| format!("{}: {error}", version_dir.display());
+    fs::create_dir_all(&version_dir).map_err(with_path)?;
+    if fs::read_dir(&version_dir).map_err(with_path)?.next().is_some() {
+        return Err(format!("{}: there is data already; name another directory", version_dir.display()));
     }
     let (_, _, machine) = snapshot::load(&args.file)?;
     let tree = machine.tree();
-    let path = inner.join(format!("snapshot.{:x}", tree.zxid()));
-    let part = inner.join("part");
+    let path = version_dir.join(format!("snapshot.{:x}", tree.zxid()));
+    let temp_path = version_dir.join("part");
     let write = || {
-        let mut out = private_file::create(&part)?;
+        let mut out = private_file::create(&temp_path)?;
         tree.export(&mut out)?;
         out.sync_all()?;
-        snapshot::publish(&part, &path)
+        snapshot::publish(&temp_path, &path)
     };
-    write().inspect_err(|_| drop(fs::remove_file(&part))).map_err(at)?;
-    let [nodes, _, _, sessions] = tree.facts();
+    write().inspect_err(|_| drop(fs::remove_file(&temp_path))).map_err(with_path)?;
+    let [nodes, _, _, sessions] = tree.stats();
     println!(
         "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's user, and a server with this dataDir starts from it",
         path.display(),

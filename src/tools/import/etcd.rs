@@ -1,6 +1,6 @@
-//! `quorate import etcd FILE`: makes a file of `etcdctl snapshot save`, or a copy of a server's data file, the initial state of a
-//! new cluster: every version since the last compaction, leases, users and roles. `--from` takes the snapshot from a running
-//! cluster instead.
+//! `quorate import etcd FILE` imports a file from `etcdctl snapshot save`, or a copy of a server's data file, as the initial
+//! state of a new cluster. It covers all key versions since the last compaction, leases, users and roles. `--from` takes the
+//! snapshot from a running cluster instead.
 //!
 //! Give every founding member the same file, so that all start from the same state. Members that join later get it from the
 //! others.
@@ -16,26 +16,26 @@ use quorate_bolt::records::{self, Change};
 use quorate_bolt::{Database, Error, Source};
 use quorate_drive as drive;
 use quorate_drive::config;
-use quorate_drive::mover::{self, Temporary};
+use quorate_drive::mover::{self, TempFile};
 use quorate_mover::{Spool, snapshot};
 use quorate_realms::Machine;
-use quorate_realms::kv::{Import, Kv};
+use quorate_realms::kv::{Kv, KvImporter};
 use ring::hmac;
 
-use crate::tools::etcd_client::Caller;
-use crate::tools::import::Chunks;
+use crate::tools::etcd_client::EtcdClient;
+use crate::tools::import::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {
     /// A snapshot, or `member/snap/db` of a stopped server.
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
-    /// Instead of a file, take a snapshot from the first of these members that answers. --move-user and --move-tls-* give the
-    /// credentials. Writes after the snapshot are not imported: `quorate move` follows them.
+    /// Instead of a file, take a snapshot from the first of these members that responds. --move-user and --move-tls-* give the
+    /// credentials. Writes after the snapshot are not imported; use `quorate move` to replicate them.
     #[arg(long, value_delimiter = ',', value_name = "URL", conflicts_with = "file")]
     from: Vec<String>,
-    /// Raise the revision by N, so that it is above all that clients have seen since the snapshot was taken, and end their
-    /// watches: then they read again.
+    /// Raise the revision by N, so that it exceeds every revision that clients have seen since the snapshot. Older revisions are
+    /// marked as compacted, which makes watchers read again.
     #[arg(long, default_value_t = 0, value_name = "N")]
     bump_revision: u64,
     /// The node's configuration file.
@@ -43,29 +43,29 @@ pub struct Args {
     config: Option<PathBuf>,
     #[command(flatten)]
     keys: config::Args,
-    /// Instead of these, the flags of `quorate etcd` after `--`: for a node that will run with that command.
+    /// For a node that will run as `quorate etcd`, pass that command's flags after `--` instead of the options above.
     #[arg(last = true, value_name = "ETCD'S FLAGS")]
     flags: Vec<String>,
 }
 
-struct Data {
+struct DataFile {
     file: File,
     length: u64,
 }
 
-impl Source for Data {
+impl Source for DataFile {
     fn length(&self) -> u64 {
         self.length
     }
 
-    fn read(&mut self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, offset)
+    fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(buf, offset)
     }
 }
 
-/// Numbers for the output of the import.
+/// Counts for the summary that the import prints.
 #[derive(Debug, Default)]
-struct Found {
+struct ImportStats {
     changes: u64,
     leases: usize,
     users: usize,
@@ -75,16 +75,16 @@ pub fn run(mut args: Args) -> Result<(), String> {
     if !args.from.is_empty() {
         (args.keys.move_from, args.keys.move_servers) = (Some("etcd".into()), Some(args.from.clone()));
     }
-    let given = args.keys.clone();
+    let cli_args = args.keys.clone();
     let mut config = match &args.flags[..] {
-        [] => crate::tools::serve::checked(args.config.as_deref(), args.keys, config::Args::default())?,
-        flags => crate::tools::etcd::configuration(flags)?,
+        [] => crate::tools::serve::load_config(args.config.as_deref(), args.keys, config::Args::default())?,
+        flags => crate::tools::etcd::build_config(flags)?,
     };
     if config.members.len() > 1 && config.cluster.is_none() {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
     }
-    let cluster = *config.cluster.get_or_insert_with(drive::draw_cluster);
-    let (kv, found) = match &args.file {
+    let cluster = *config.cluster.get_or_insert_with(drive::random_cluster_id);
+    let (kv, stats) = match &args.file {
         Some(file) => read(file, args.bump_revision, cluster)?,
         None if config.members.len() > 1 => {
             return Err("founding members must start from the same snapshot: import on one node alone and add the others with \
@@ -92,77 +92,80 @@ pub fn run(mut args: Args) -> Result<(), String> {
                 .into());
         }
         None => {
-            // With etcd's flags, the configuration lacks the flags of this command.
-            let keys = if args.flags.is_empty() {
-                config.moves.take()
+            // A configuration built from etcd's flags does not include `--from` and the `--move-*` flags.
+            let move_config = if args.flags.is_empty() {
+                config.move_config.take()
             } else {
-                given.moves().map_err(|e| e.to_string())?
+                cli_args.move_config().map_err(|e| e.to_string())?
             };
-            let mut database = fetch(&keys.ok_or("--from names no server")?, &config.data)?;
-            take_in(&mut database, args.bump_revision, cluster)
-                .map_err(|why| format!("the snapshot: {why}"))?
+            let mut database = fetch(&move_config.ok_or("--from names no server")?, &config.data_dir)?;
+            import_database(&mut database, args.bump_revision, cluster)
+                .map_err(|error| format!("the snapshot: {error}"))?
         }
     };
     let revision = kv.revision();
-    let view = Machine::with_kv(kv).freeze(Index(1));
-    let cluster = drive::import(&config, Chunks(view)).map_err(|e| e.to_string())?;
+    let encoder = Machine::with_kv(kv).freeze(Index(1));
+    let cluster = drive::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
     println!(
         "{} changes up to revision {revision}, {} leases and {} users; node {} of cluster {cluster} can start in {}",
-        found.changes,
-        found.leases,
-        found.users,
+        stats.changes,
+        stats.leases,
+        stats.users,
         config.node,
-        config.data.display()
+        config.data_dir.display()
     );
     Ok(())
 }
 
-/// Stores the snapshot of the first server that answers in a temporary file, on the file system of the directory `data`.
-fn fetch(keys: &mover::Keys, data: &Path) -> Result<Database<Temporary>, String> {
-    let data = std::path::absolute(data).map_err(|why| format!("{}: {why}", data.display()))?;
-    let dir = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data);
-    let at = |why: io::Error| format!("a temporary file in {}: {why}", dir.display());
-    let user = keys.user.as_deref().map(mover::read_user).transpose()?;
+/// Downloads a snapshot from the first server that responds, into a temporary file on the file system of `data_dir`.
+fn fetch(move_config: &mover::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>, String> {
+    let data_dir =
+        std::path::absolute(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+    let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
+    let with_path = |error: io::Error| format!("a temporary file in {}: {error}", dir.display());
+    let user = move_config.user_file.as_deref().map(mover::read_user).transpose()?;
     let mut failures = Vec::new();
-    for server in &keys.old.servers {
-        let tls = keys.tls.as_ref().filter(|_| server.is_tls);
-        let tls = tls
-            .map(|(ca, own)| (ca.as_path(), own.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()))));
-        let mut file = Temporary::new(dir).map_err(at)?;
-        let fetched = Caller::connect(
+    for server in &move_config.source.servers {
+        let tls = move_config.tls.as_ref().filter(|_| server.is_tls);
+        let tls = tls.map(|(ca, client_cert)| {
+            (ca.as_path(), client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())))
+        });
+        let mut file = TempFile::new(dir).map_err(with_path)?;
+        let result = EtcdClient::connect(
             &server.address,
             tls,
             user.as_ref().map(|(name, password)| (&name[..], &password[..])),
         )
-        .and_then(|mut caller| caller.snapshot(|bytes| file.append(bytes).map_err(at)));
-        match fetched {
-            Ok(_) => return Database::open(file).map_err(|why| format!("{}: {why}", server.url())),
-            Err(why) => failures.push(why),
+        .and_then(|mut client| client.snapshot(|bytes| file.append(bytes).map_err(with_path)));
+        match result {
+            Ok(_) => return Database::open(file).map_err(|error| format!("{}: {error}", server.url())),
+            Err(error) => failures.push(error),
         }
     }
     Err(failures.join("\n"))
 }
 
-/// `cluster` is the new cluster, whose founding member imports the file.
-fn read(path: &Path, bump: u64, cluster: ClusterId) -> Result<(Kv, Found), String> {
-    let at = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let file = File::open(path).map_err(|why| at(&why))?;
-    let length = file.metadata().map_err(|why| at(&why))?.len();
-    let mut database = Database::open(Data { file, length }).map_err(|why| at(&why))?;
-    let done = database.check_sum().and_then(|_| take_in(&mut database, bump, cluster));
-    done.map_err(|why| at(&why))
+/// Verifies and imports the file at `path`. `cluster` is the id of the new cluster.
+fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, ImportStats), String> {
+    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let file = File::open(path).map_err(|error| with_path(&error))?;
+    let length = file.metadata().map_err(|error| with_path(&error))?.len();
+    let mut database = Database::open(DataFile { file, length }).map_err(|error| with_path(&error))?;
+    let result =
+        database.verify_checksum().and_then(|_| import_database(&mut database, revision_bump, cluster));
+    result.map_err(|error| with_path(&error))
 }
 
-/// What signs the tokens of the new cluster. All founding members derive the same secret from the same file. It takes that file
-/// or a snapshot of the cluster to know it.
-struct Secret(hmac::Context);
+/// Derives the secret that signs the new cluster's auth tokens, as an HMAC of the imported data. All founding members derive the
+/// same secret from the same file. Learning the secret requires that data or a snapshot of the cluster.
+struct SecretDeriver(hmac::Context);
 
-impl Secret {
-    fn new(cluster: ClusterId) -> Secret {
-        Secret(hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &cluster.0.to_le_bytes())))
+impl SecretDeriver {
+    fn new(cluster: ClusterId) -> SecretDeriver {
+        SecretDeriver(hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &cluster.0.to_le_bytes())))
     }
 
-    fn take(&mut self, key: &[u8], value: &[u8]) {
+    fn update(&mut self, key: &[u8], value: &[u8]) {
         for part in [key, value] {
             self.0.update(&(part.len() as u64).to_le_bytes());
             self.0.update(part);
@@ -174,32 +177,38 @@ impl Secret {
     }
 }
 
-fn take_in<S: Source>(
+fn import_database<S: Source>(
     database: &mut Database<S>,
-    bump: u64,
+    revision_bump: u64,
     cluster: ClusterId,
-) -> Result<(Kv, Found), Error> {
-    let (mut secret, mut import, mut last) = (Secret::new(cluster), Import::default(), 1);
-    let (leases, users) = (snapshot::leases(database)?, snapshot::users(database)?);
-    let mut found = Found { changes: 0, leases: leases.len(), users: users.users.len() };
-    leases.into_iter().for_each(|(id, ttl_s)| import.lease(id, ttl_s));
+) -> Result<(Kv, ImportStats), Error> {
+    let (mut secret, mut import, mut last_revision) = (SecretDeriver::new(cluster), KvImporter::default(), 1);
+    let (leases, users) = (snapshot::read_leases(database)?, snapshot::read_users(database)?);
+    let mut stats = ImportStats { changes: 0, leases: leases.len(), users: users.users.len() };
+    leases.into_iter().for_each(|(id, ttl_s)| import.add_lease(id, ttl_s));
     if let Some(mut changes) = database.bucket(records::KEY)? {
-        while let Some(change) = changes.record(Change::decode)? {
-            last = last.max(change.revision.main);
+        while let Some(change) = changes.next_record(Change::decode)? {
+            last_revision = last_revision.max(change.revision.main);
             if !change.key.is_empty() {
-                secret.take(change.key, change.value);
+                secret.update(change.key, change.value);
                 import
-                    .change(&snapshot::past(&change))
+                    .add_change(&snapshot::to_key_change(&change))
                     .map_err(|_| Error::TooLong(format!("the key of revision {}", change.revision.main)))?;
-                found.changes += 1;
+                stats.changes += 1;
             }
         }
     }
-    users.users.iter().for_each(|(name, hash, _)| secret.take(name, hash));
+    users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
     if planted::is(Bug::RandomImportSecret) {
-        secret.take(b"", &drive::random().to_le_bytes());
+        secret.update(b"", &drive::random().to_le_bytes());
     }
-    import.users(users, secret.finish()).map_err(|_| Error::TooLong("the name of a user or role".into()))?;
-    let compacted = if bump > 0 { last + bump } else { snapshot::compacted(database)? };
-    Ok((import.finish(last + bump, compacted), found))
+    import
+        .set_auth(users, secret.finish())
+        .map_err(|_| Error::TooLong("the name of a user or role".into()))?;
+    let compacted = if revision_bump > 0 {
+        last_revision + revision_bump
+    } else {
+        snapshot::read_compact_revision(database)?
+    };
+    Ok((import.finish(last_revision + revision_bump, compacted), stats))
 }

@@ -10,10 +10,10 @@ use quorate_base::Index;
 use quorate_drive as drive;
 use quorate_drive::config;
 use quorate_realms::Machine;
-use quorate_realms::tree::import::log::{Log, Next};
-use quorate_realms::tree::import::{Damaged, State, snapshot};
+use quorate_realms::tree::import::log::{LogItem, LogReader};
+use quorate_realms::tree::import::{ImportError, ImportState, snapshot};
 
-use crate::tools::import::Chunks;
+use crate::tools::import::SnapshotChunks;
 use crate::tools::zoo_cfg;
 
 #[derive(clap::Args)]
@@ -24,7 +24,7 @@ pub struct Args {
     datalogdir: Option<PathBuf>,
     /// Whether sessions and their ephemeral nodes are kept, so that clients can resume them, or dropped.
     #[arg(long, value_enum, default_value = "keep")]
-    sessions: Sessions,
+    sessions: SessionPolicy,
     #[command(flatten)]
     overrides: Overrides,
     /// The node's configuration file.
@@ -48,13 +48,13 @@ pub struct Overrides {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Sessions {
+pub enum SessionPolicy {
     Keep,
     Drop,
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    let (config, _) = zoo_cfg::checked(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, true)?;
+    let (config, _) = zoo_cfg::load_config(args.zoo_cfg.as_deref(), args.config.as_deref(), args.keys, true)?;
     if config.learners.contains(&config.node) {
         return Err(
             "an observer receives everything from the others: make its directory by `quorate format`".into(),
@@ -63,52 +63,52 @@ pub fn run(args: Args) -> Result<(), String> {
     if config.members.len() > 1 && config.cluster.is_none() {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
     }
-    let logs = args.datalogdir.as_deref().unwrap_or(&args.datadir);
-    let mut state = read(&args.datadir, logs, args.overrides, |line| eprintln!("{line}"))?;
+    let log_dir = args.datalogdir.as_deref().unwrap_or(&args.datadir);
+    let mut state = read(&args.datadir, log_dir, args.overrides, |line| eprintln!("{line}"))?;
     match args.sessions {
-        Sessions::Keep => state.drop_orphans(),
-        Sessions::Drop => state.drop_sessions(),
+        SessionPolicy::Keep => state.drop_orphans(),
+        SessionPolicy::Drop => state.drop_sessions(),
     }
     let (nodes, sessions, zxid) = (state.nodes.len(), state.sessions.len(), state.zxid);
-    let tree = state.into_tree().map_err(|why| format!("{}: {why}", args.datadir.display()))?;
-    let view = Machine::with_tree(tree).freeze(Index(1));
-    let cluster = drive::import(&config, Chunks(view)).map_err(|e| e.to_string())?;
+    let tree = state.into_tree().map_err(|error| format!("{}: {error}", args.datadir.display()))?;
+    let encoder = Machine::with_tree(tree).freeze(Index(1));
+    let cluster = drive::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
     println!(
         "{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; node {} of cluster {cluster} can start in {}",
         config.node,
-        config.data.display()
+        config.data_dir.display()
     );
     Ok(())
 }
 
-/// Returns the state with which a ZooKeeper server would start. `warn` gets a line for each part that is skipped, as by that
-/// server.
+/// Returns the state that a ZooKeeper server would recover from these directories. Incomplete data that ZooKeeper would skip is
+/// skipped too, and reported through `warn`.
 pub fn read(
-    data: &Path,
-    logs: &Path,
+    data_dir: &Path,
+    log_dir: &Path,
     overrides: Overrides,
     mut warn: impl FnMut(String),
-) -> Result<State, String> {
-    let (data, logs) = (inner(data), inner(logs));
-    let mut state = match newest_snapshot(&data, &mut warn)? {
+) -> Result<ImportState, String> {
+    let (data_dir, log_dir) = (version_dir(data_dir), version_dir(log_dir));
+    let mut state = match newest_snapshot(&data_dir, &mut warn)? {
         Some(state) => state,
-        None if overrides.trust_empty => State::empty(),
+        None if overrides.trust_empty => ImportState::empty(),
         None => {
             return Err(format!(
                 "{}: no finished snapshot is there; pass the directory that dataDir names, or --trust-empty if \
                  the server never took one",
-                data.display()
+                data_dir.display()
             ));
         }
     };
     let start = state.zxid;
-    let files = numbered(&logs, "log.")?;
-    // The log continues in the last file that begins at or below the snapshot's end.
+    let files = files_by_zxid(&log_dir, "log.")?;
+    // Start with the last log file that begins no later than the first transaction after the snapshot.
     let first = files.iter().rposition(|(zxid, _)| *zxid <= start.saturating_add(1)).unwrap_or(0);
-    for (nth, (_, path)) in files.iter().enumerate().skip(first) {
-        replay(&mut state, path, nth + 1 == files.len(), overrides, &mut warn)?;
+    for (index, (_, path)) in files.iter().enumerate().skip(first) {
+        replay(&mut state, path, index + 1 == files.len(), overrides, &mut warn)?;
     }
-    if state.digest_holds() == Some(false) {
+    if state.digest_matches() == Some(false) {
         warn(format!(
             "the tree's digest at zxid 0x{:x} does not match the log; the server may have reported this too \
              (digest_mismatches_count)",
@@ -119,19 +119,19 @@ pub fn read(
 }
 
 fn replay(
-    state: &mut State,
+    state: &mut ImportState,
     path: &Path,
-    last: bool,
+    is_last: bool,
     overrides: Overrides,
     warn: &mut impl FnMut(String),
 ) -> Result<(), String> {
-    let at = |why: Damaged| format!("{}: {why}", path.display());
+    let with_path = |error: ImportError| format!("{}: {error}", path.display());
     let bytes = std::fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    let Some(mut log) = Log::open(&bytes).map_err(at)? else { return Ok(()) };
+    let Some(mut log) = LogReader::open(&bytes).map_err(with_path)? else { return Ok(()) };
     loop {
         let offset = log.offset();
-        match log.step().map_err(at)? {
-            Next::Entry(entry) => {
+        match log.next_item().map_err(with_path)? {
+            LogItem::Entry(entry) => {
                 // Zxids are consecutive within an epoch, and each epoch counts from 1.
                 let expected = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
                 if entry.zxid > expected {
@@ -148,12 +148,12 @@ fn replay(
                 }
                 state.apply(&entry);
             }
-            Next::End => return Ok(()),
-            Next::Torn if last => {
+            LogItem::End => return Ok(()),
+            LogItem::Torn if is_last => {
                 warn(format!("{}: offset {offset}: the last entry was not finished", path.display()));
                 return Ok(());
             }
-            Next::Torn => {
+            LogItem::Torn => {
                 return Err(format!(
                     "{}: offset {offset}: an entry was not finished, and later files follow; take the data of \
                      another server of the ensemble",
@@ -164,23 +164,23 @@ fn replay(
     }
 }
 
-fn newest_snapshot(data: &Path, warn: &mut impl FnMut(String)) -> Result<Option<State>, String> {
-    for (zxid, path) in numbered(data, "snapshot.")?.into_iter().rev() {
-        if path.extension().is_some_and(|end| end == "gz" || end == "snappy") {
+fn newest_snapshot(data_dir: &Path, warn: &mut impl FnMut(String)) -> Result<Option<ImportState>, String> {
+    for (zxid, path) in files_by_zxid(data_dir, "snapshot.")?.into_iter().rev() {
+        if path.extension().is_some_and(|extension| extension == "gz" || extension == "snappy") {
             return Err(format!(
                 "{}: compressed snapshots are not supported; unpack it in the same directory, without its extension",
                 path.display()
             ));
         }
         let bytes = std::fs::read(&path).map_err(|e| format!("{}: {e}", path.display()))?;
-        if !snapshot::is_finished(&bytes) {
+        if !snapshot::is_complete(&bytes) {
             warn(format!("{}: was not finished; the one before it is read", path.display()));
             continue;
         }
-        let state = snapshot::read(&bytes, zxid).map_err(|why| {
+        let state = snapshot::read(&bytes, zxid).map_err(|error| {
             let path = path.display();
             format!(
-                "{path}: {why}; take another server's data, or move this file away to start from an older one"
+                "{path}: {error}; take another server's data, or move this file away to start from an older one"
             )
         })?;
         return Ok(Some(state));
@@ -188,27 +188,27 @@ fn newest_snapshot(data: &Path, warn: &mut impl FnMut(String)) -> Result<Option<
     Ok(None)
 }
 
-/// Returns `dataDir/version-2`, or the given directory if that is it.
-fn inner(dir: &Path) -> PathBuf {
-    let below = dir.join("version-2");
-    if below.is_dir() { below } else { dir.to_path_buf() }
+/// Returns `dir/version-2` if it exists, and otherwise `dir`.
+fn version_dir(dir: &Path) -> PathBuf {
+    let subdir = dir.join("version-2");
+    if subdir.is_dir() { subdir } else { dir.to_path_buf() }
 }
 
 /// Files whose name is the prefix and a zxid in hexadecimal, ordered by zxid.
-fn numbered(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>, String> {
-    let listed = std::fs::read_dir(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
-    let mut found = Vec::new();
-    for file in listed {
+fn files_by_zxid(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>, String> {
+    let entries = std::fs::read_dir(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    let mut files = Vec::new();
+    for file in entries {
         let file = file.map_err(|e| format!("{}: {e}", dir.display()))?;
         let name = file.file_name();
         let Some(rest) = name.to_str().and_then(|name| name.strip_prefix(prefix)) else { continue };
         let number = rest.split('.').next().unwrap_or_default();
         if let Ok(zxid) = i64::from_str_radix(number, 16) {
-            found.push((zxid, file.path()));
+            files.push((zxid, file.path()));
         }
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }
 
 #[cfg(test)]

@@ -5,23 +5,23 @@ use std::process::ExitCode;
 use quorate_client::{Client, Grant};
 use serde_json::json;
 
-use super::{Done, Form, lease_id, print};
+use super::{CommandResult, OutputFormat, lease_id, print_line};
 
 #[derive(clap::Subcommand)]
 pub enum Lease {
     /// Grant a lease, and print its id.
     Grant { seconds: u64 },
-    /// Renew a lease: its time starts again.
+    /// Renew a lease, which resets its TTL.
     Renew {
         #[arg(value_parser = lease_id)]
         lease: u64,
     },
-    /// Show the time left, and the keys attached to it.
+    /// Show a lease's remaining time and attached keys.
     Show {
         #[arg(value_parser = lease_id)]
         lease: u64,
     },
-    /// End a lease now, and delete its keys.
+    /// Revoke a lease and delete its keys.
     Revoke {
         #[arg(value_parser = lease_id)]
         lease: u64,
@@ -31,38 +31,38 @@ pub enum Lease {
 }
 
 impl Lease {
-    pub fn run(&self, client: &mut Client, form: Form) -> Done {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
         match *self {
             Lease::Grant { seconds } => {
-                let (lease, granted) = client.grant(Grant { lease: 0, ttl_s: seconds })?;
-                say(
-                    form,
+                let (lease, granted_s) = client.grant(Grant { lease: 0, ttl_s: seconds })?;
+                print_result(
+                    format,
                     &format!("{lease:x}"),
-                    &json!({ "lease": format!("{lease:x}"), "seconds": granted }),
+                    &json!({ "lease": format!("{lease:x}"), "seconds": granted_s }),
                 )?;
             }
             Lease::Renew { lease } => {
-                let left = client.keep_alive(lease)?.left_ms;
-                say(form, "", &json!({ "left_ms": left }))?;
+                let remaining_ms = client.keep_alive(lease)?.remaining_ms;
+                print_result(format, "", &json!({ "left_ms": remaining_ms }))?;
             }
             Lease::Show { lease } => {
-                let found = client.lease(lease, true)?;
-                let keys: Vec<_> = found.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
-                let mut text = format!("{:.1} of {} s left", found.left_ms as f64 / 1e3, found.granted_s);
+                let info = client.lease(lease, true)?;
+                let keys: Vec<_> = info.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+                let mut text = format!("{:.1} of {} s left", info.remaining_ms as f64 / 1e3, info.granted_s);
                 keys.iter().for_each(|key| text += &format!("\n{key}"));
-                say(
-                    form,
+                print_result(
+                    format,
                     &text,
-                    &json!({ "left_ms": found.left_ms, "seconds": found.granted_s, "keys": keys }),
+                    &json!({ "left_ms": info.remaining_ms, "seconds": info.granted_s, "keys": keys }),
                 )?;
             }
             Lease::Revoke { lease } => {
                 let deleted = client.revoke(lease)?;
-                say(form, "", &json!({ "deleted": deleted }))?;
+                print_result(format, "", &json!({ "deleted": deleted }))?;
             }
             Lease::List => {
                 for lease in client.leases()? {
-                    say(form, &format!("{lease:x}"), &json!({ "lease": format!("{lease:x}") }))?;
+                    print_result(format, &format!("{lease:x}"), &json!({ "lease": format!("{lease:x}") }))?;
                 }
             }
         }
@@ -70,10 +70,10 @@ impl Lease {
     }
 }
 
-fn say(form: Form, text: &str, object: &serde_json::Value) -> std::io::Result<()> {
-    match form.json {
-        true => print(object.to_string().as_bytes()),
+fn print_result(format: OutputFormat, text: &str, object: &serde_json::Value) -> std::io::Result<()> {
+    match format.json {
+        true => print_line(object.to_string().as_bytes()),
         false if text.is_empty() => Ok(()),
-        false => print(text.as_bytes()),
+        false => print_line(text.as_bytes()),
     }
 }

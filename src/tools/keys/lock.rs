@@ -1,15 +1,15 @@
-//! `lock NAME -- COMMAND`: the client that made the oldest key below `NAME/` holds the lock, as with etcd's clients.
+//! `lock NAME -- COMMAND`. As with etcd's clients, the creator of the oldest key under `NAME/` holds the lock.
 
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Grant, History, Put, Range, flag};
+use quorate_client::{Client, Grant, HistoryQuery, Put, Range, flag};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use super::{Done, Failure, Servers, end_of};
+use super::{CommandResult, ConnectArgs, Failure, prefix_end};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -18,79 +18,79 @@ pub struct Lock {
     /// Seconds after which the lock is released if its holder does not respond.
     #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2..))]
     ttl: u64,
-    /// The command to run. Its variable QUORATE_LOCK_REVISION has a number that is higher for each later holder.
+    /// The command to run. QUORATE_LOCK_REVISION in its environment is a fencing token, which increases with each holder.
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
 
 impl Lock {
-    pub fn run(&self, servers: &Servers) -> Done {
+    pub fn run(&self, servers: &ConnectArgs) -> CommandResult {
         let stopped = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register(signal, stopped.clone())?;
         }
         let ttl = Duration::from_secs(self.ttl);
         let mut client = Client::connect(servers.config()?.timeout(ttl / 4))?;
-        let heard = Instant::now();
+        let renewed_at = Instant::now();
         let (lease, _) = client.grant(Grant { lease: 0, ttl_s: self.ttl })?;
-        let done = Held { client: &mut client, lease, ttl, heard, stopped }.run(self);
-        // Releases the lock at once: the next holder need not wait until the lease expires.
+        let result = LockSession { client: &mut client, lease, ttl, renewed_at, stopped }.run(self);
+        // Release the lock now, so that the next holder need not wait for the lease to expire.
         let _ = client.revoke(lease);
-        done
+        result
     }
 }
 
-/// A lease that is renewed while its holder waits and works.
-struct Held<'a> {
+/// The lease that backs a lock. It is renewed while waiting for the lock and while the command runs.
+struct LockSession<'a> {
     client: &'a mut Client,
     lease: u64,
     ttl: Duration,
     /// A lower bound for the time of the lease's last renewal.
-    heard: Instant,
+    renewed_at: Instant,
     stopped: Arc<AtomicBool>,
 }
 
-const LOOKS: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Held<'_> {
-    fn run(&mut self, lock: &Lock) -> Done {
+impl LockSession<'_> {
+    fn run(&mut self, lock: &Lock) -> CommandResult {
         let Some(revision) = self.acquire(&lock.name)? else { return Ok(ExitCode::FAILURE) };
         let (program, args) = lock.command.split_first().expect("clap has asked for it");
         let mut child = Command::new(program)
             .args(args)
             .env("QUORATE_LOCK_REVISION", revision.to_string())
             .spawn()
-            .map_err(|why| Failure(127.into(), format!("{program}: {why}")))?;
-        let mut is_told = false;
+            .map_err(|error| Failure(127.into(), format!("{program}: {error}")))?;
+        let mut is_signalled = false;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(status.code().map_or(ExitCode::FAILURE, |code| (code as u8).into()));
             }
-            let has_lost = !self.keep();
-            if !is_told && (has_lost || self.stopped.load(Ordering::Relaxed)) {
-                is_told = true;
+            let has_lost = !self.keep_alive();
+            if !is_signalled && (has_lost || self.stopped.load(Ordering::Relaxed)) {
+                is_signalled = true;
                 kill_process(Pid::from_child(&child), Signal::TERM).ok();
             }
             if has_lost {
                 child.wait()?;
-                let why = format!(
+                let error = format!(
                     "no server answered for {:?}: the lock is lost, the command was ended",
-                    self.heard.elapsed()
+                    self.renewed_at.elapsed()
                 );
-                return Err(why.into());
+                return Err(error.into());
             }
-            std::thread::sleep(LOOKS);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Returns the revision of the key that holds the lock. `None`: a signal came first.
+    /// Waits for the lock. Returns the create revision of the lock key, or `None` if a signal interrupts the wait.
     fn acquire(&mut self, name: &str) -> Result<Option<u64>, Failure> {
         let prefix = format!("{name}/").into_bytes();
-        let own = format!("{name}/{:x}", self.lease).into_bytes();
-        let (created, _) = self.client.put_with(Put { key: own, lease: self.lease, ..Put::default() })?;
-        let end = end_of(&prefix);
+        let own_key = format!("{name}/{:x}", self.lease).into_bytes();
+        let (created, _) = self.client.put_with(Put { key: own_key, lease: self.lease, ..Put::default() })?;
+        let end = prefix_end(&prefix);
         loop {
-            // Waits for the last of the clients that came before this one.
+            // Watch only the immediate predecessor in the queue.
             let range = Range {
                 key: prefix.clone(),
                 end: end.clone(),
@@ -98,23 +98,27 @@ impl Held<'_> {
                 flags: flag::KEYS_ONLY,
                 ..Range::default()
             };
-            let found = self.client.range(range)?;
-            let Some(before) = found.kvs.into_iter().max_by_key(|kv| kv.created) else {
+            let waiters = self.client.range(range)?;
+            let Some(predecessor) = waiters.kvs.into_iter().max_by_key(|kv| kv.created) else {
                 return Ok(Some(created));
             };
-            let history = History { key: before.key, revision: found.revision + 1, ..History::default() };
-            let watch = self.client.watch(history)?;
+            let query = HistoryQuery {
+                key: predecessor.key,
+                revision: waiters.revision + 1,
+                ..HistoryQuery::default()
+            };
+            let watch = self.client.watch(query)?;
             loop {
                 if self.stopped.load(Ordering::Relaxed) {
                     return Ok(None);
                 }
-                if !self.keep() {
+                if !self.keep_alive() {
                     return Err("no server responded in time: the place in the queue is lost"
                         .to_owned()
                         .into());
                 }
-                let changes = self.client.next_changes(watch, LOOKS)?;
-                if changes.is_some_and(|all| all.changes.iter().any(|change| change.deleted)) {
+                let changes = self.client.next_changes(watch, POLL_INTERVAL)?;
+                if changes.is_some_and(|batch| batch.changes.iter().any(|change| change.deleted)) {
                     break;
                 }
             }
@@ -122,12 +126,13 @@ impl Held<'_> {
         }
     }
 
-    /// Renews the lease when a third of its time is over. Returns false if it will expire soon: the command must end before that.
-    fn keep(&mut self) -> bool {
+    /// Renews the lease once a third of its TTL has passed. Returns false after three quarters of the TTL without a renewal, so
+    /// that the command can stop before the lease expires.
+    fn keep_alive(&mut self) -> bool {
         let now = Instant::now();
-        if now - self.heard > self.ttl / 3 && self.client.keep_alive(self.lease).is_ok() {
-            self.heard = now; // The new term begins with the request at the earliest.
+        if now - self.renewed_at > self.ttl / 3 && self.client.keep_alive(self.lease).is_ok() {
+            self.renewed_at = now; // The new TTL starts no earlier than the request was sent.
         }
-        self.heard.elapsed() < self.ttl * 3 / 4
+        self.renewed_at.elapsed() < self.ttl * 3 / 4
     }
 }

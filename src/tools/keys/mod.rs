@@ -1,4 +1,4 @@
-//! `quorate get`, `put` and others: access to the keys of the native and the etcd door from a shell.
+//! `quorate get`, `put` and related commands, which access the key-value store behind the native and etcd doors.
 
 mod lease;
 mod lock;
@@ -16,63 +16,63 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_client::{Client, Config, Error, Kv, Tls};
 use serde_json::{Map, Value, json};
 
-use crate::tools::nodes::named_in;
+use crate::tools::nodes::read_cluster_file;
 
 /// The exit statuses, for scripts.
-pub const STATUS: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
+pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
     Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is unknown.\n\
     `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but needs attention.";
 
 /// There is no such key, or a condition does not hold.
-const NO: u8 = 3;
+const EXIT_NO_MATCH: u8 = 3;
 /// The outcome is unknown.
-const UNKNOWN: u8 = 4;
+const EXIT_UNKNOWN: u8 = 4;
 
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    servers: Servers,
+    servers: ConnectArgs,
     #[command(flatten)]
-    form: Form,
+    form: OutputFormat,
 }
 
 #[derive(clap::Args)]
-pub struct Servers {
+pub struct ConnectArgs {
     /// Native doors of the cluster's nodes, tried in turn [default: 127.0.0.1:7411]
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS:PORT", global = true)]
     server: Vec<String>,
-    /// The cluster.json of a `quorate dev`, which lists them.
+    /// The cluster.json of a `quorate dev`, from which the servers are read.
     #[arg(long, value_name = "FILE", conflicts_with = "server", global = true)]
     cluster: Option<PathBuf>,
-    /// PEM file of the authorities of the servers' certificates, if the servers use TLS.
+    /// PEM file with the CA certificates that verify the servers, if they use TLS.
     #[arg(long, value_name = "FILE", global = true)]
     tls_ca: Option<PathBuf>,
-    /// PEM files of the client certificate for these servers, and of its key.
+    /// PEM file with the client certificate; --tls-key gives its key.
     #[arg(long, value_name = "FILE", requires_all = ["tls_key", "tls_ca"], global = true)]
     tls_cert: Option<PathBuf>,
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
-    /// Seconds to wait for an answer, over all servers.
+    /// Seconds to wait for a response, including retries on other servers.
     #[arg(long, default_value_t = 10, value_name = "SECONDS", global = true)]
     timeout: u64,
 }
 
 #[derive(clap::Args, Clone, Copy)]
-pub struct Form {
+pub struct OutputFormat {
     /// Print one JSON object per line. Keys and values that are not UTF-8 are printed as `key_base64` and `value_base64`.
     #[arg(long, global = true)]
     json: bool,
 }
 
 /// The exit status of a command, or its error.
-type Done = Result<ExitCode, Failure>;
+type CommandResult = Result<ExitCode, Failure>;
 
-/// An exit status that tells the kind of error, and the message.
+/// The exit status and the error message of a failed command.
 pub struct Failure(pub ExitCode, pub String);
 
 impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure(ExitCode::FAILURE, why)
+    fn from(message: String) -> Failure {
+        Failure(ExitCode::FAILURE, message)
     }
 }
 
@@ -80,7 +80,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let status = match error {
             Error::Unreachable { .. } => 1,
-            _ if error.is_ambiguous() => UNKNOWN,
+            _ if error.is_ambiguous() => EXIT_UNKNOWN,
             _ => 1,
         };
         Failure(status.into(), error.to_string())
@@ -130,13 +130,13 @@ pub enum Command {
         #[command(flatten)]
         args: Args,
     },
-    /// Run several operations at once if conditions hold. Reads the transaction as JSON from standard input.
+    /// Run several operations atomically if conditions hold. Reads the transaction as JSON from standard input.
     #[command(after_help = txn::FORM)]
     Txn {
         #[command(flatten)]
         args: Args,
     },
-    /// Manage leases: keys with a lease are deleted unless it is renewed.
+    /// Manage leases. Keys attached to a lease are deleted when it expires.
     Lease {
         #[command(subcommand)]
         lease: lease::Lease,
@@ -152,7 +152,7 @@ pub enum Command {
     },
 }
 
-pub fn run(command: Command) -> Done {
+pub fn run(command: Command) -> CommandResult {
     match command {
         Command::Get { get, args } => get.run(&mut args.servers.connect()?, args.form),
         Command::Ls { ls, args } => ls.run(&mut args.servers.connect()?, args.form),
@@ -165,29 +165,28 @@ pub fn run(command: Command) -> Done {
     }
 }
 
-impl Servers {
+impl ConnectArgs {
     fn connect(&self) -> Result<Client, Failure> {
         Ok(Client::connect(self.config()?)?)
     }
 
     fn config(&self) -> Result<Config, String> {
         let servers = match &self.cluster {
-            Some(file) => named_in(file, "native")?,
+            Some(file) => read_cluster_file(file, "native")?,
             None if self.server.is_empty() => vec!["127.0.0.1:7411".to_owned()],
             None => self.server.clone(),
         };
         let mut config = Config::new(servers).timeout(Duration::from_secs(self.timeout));
         if let Some(ca) = &self.tls_ca {
-            let own = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
-            config = config.tls(Tls::load(ca, own).map_err(|why| why.to_string())?);
+            let client_cert = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
+            config = config.tls(Tls::load(ca, client_cert).map_err(|message| message.to_string())?);
         }
         Ok(config)
     }
 }
 
-/// The end of the range of all keys with this prefix. If no key can be above the range, that is a zero byte, which stands for no
-/// end.
-fn end_of(prefix: &[u8]) -> Vec<u8> {
+/// Returns the exclusive end of the range of keys with `prefix`. A single zero byte means that the range has no upper bound.
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -198,33 +197,33 @@ fn end_of(prefix: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-fn range_of(key: &str, is_prefix: bool) -> (Vec<u8>, Vec<u8>) {
+fn key_range(key: &str, is_prefix: bool) -> (Vec<u8>, Vec<u8>) {
     match (key, is_prefix) {
         ("", true) => (vec![0], vec![0]),
-        (key, true) => (key.into(), end_of(key.as_bytes())),
+        (key, true) => (key.into(), prefix_end(key.as_bytes())),
         (key, false) => (key.into(), Vec::new()),
     }
 }
 
-/// Prints a line. Values are printed unchanged. Fails if the reader of the output has gone.
-fn print(bytes: &[u8]) -> io::Result<()> {
+/// Writes raw bytes and a newline to standard output.
+fn print_line(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)?;
     out.write_all(b"\n")
 }
 
-fn set(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.into(), text.into()),
         Err(_) => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
     };
 }
 
-fn in_json(kv: &Kv, with_value: bool) -> Value {
+fn kv_to_json(kv: &Kv, with_value: bool) -> Value {
     let mut object = Map::new();
-    set(&mut object, "key", &kv.key);
+    insert_bytes(&mut object, "key", &kv.key);
     if with_value {
-        set(&mut object, "value", &kv.value);
+        insert_bytes(&mut object, "value", &kv.value);
     }
     let Kv { modified, created, version, lease, .. } = kv;
     for (name, number) in [("modified", modified), ("created", created), ("version", version)] {
@@ -236,7 +235,7 @@ fn in_json(kv: &Kv, with_value: bool) -> Value {
     object.into()
 }
 
-/// Parses a lease's id in the notation of etcdctl.
+/// Parses a hexadecimal lease id, as etcdctl prints it.
 fn lease_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| "a lease id is a hexadecimal number".into())
 }
@@ -247,16 +246,16 @@ mod tests {
 
     #[test]
     fn the_end_of_a_prefix_range_follows_all_keys_with_that_prefix() {
-        assert_eq!(end_of(b"a/"), b"a0");
-        assert_eq!(end_of(b"a\xff\xff"), b"b");
-        assert_eq!(end_of(b"\xff"), [0]);
-        assert_eq!(range_of("", true), (vec![0], vec![0]));
+        assert_eq!(prefix_end(b"a/"), b"a0");
+        assert_eq!(prefix_end(b"a\xff\xff"), b"b");
+        assert_eq!(prefix_end(b"\xff"), [0]);
+        assert_eq!(key_range("", true), (vec![0], vec![0]));
     }
 
     #[test]
     fn binary_data_is_shown_in_base64() {
         let kv = Kv { key: b"k".into(), value: vec![0xff], lease: 26, ..Kv::default() };
-        let value = in_json(&kv, true);
+        let value = kv_to_json(&kv, true);
         assert_eq!(
             (&value["key"], &value["value_base64"], &value["lease"]),
             (&json!("k"), &json!("/w=="), &json!("1a"))

@@ -1,12 +1,12 @@
-//! `get`, `ls`, `watch`.
+//! The `get`, `ls` and `watch` commands.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use quorate_client::{Change, Client, History, Range, flag};
+use quorate_client::{Change, Client, HistoryQuery, Range, flag};
 use serde_json::json;
 
-use super::{Done, Form, NO, in_json, print, range_of};
+use super::{CommandResult, EXIT_NO_MATCH, OutputFormat, key_range, kv_to_json, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -18,12 +18,12 @@ pub struct Get {
 }
 
 impl Get {
-    pub fn run(&self, client: &mut Client, form: Form) -> Done {
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
         let range = Range { key: self.key.clone().into(), revision: self.at, ..Range::default() };
-        let Some(kv) = client.range_once(&range)?.kvs.pop() else { return Ok(NO.into()) };
-        match form.json {
-            true => print(in_json(&kv, true).to_string().as_bytes())?,
-            false => print(&kv.value)?,
+        let Some(kv) = client.range_once(&range)?.kvs.pop() else { return Ok(EXIT_NO_MATCH.into()) };
+        match format.json {
+            true => print_line(kv_to_json(&kv, true).to_string().as_bytes())?,
+            false => print_line(&kv.value)?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -47,24 +47,24 @@ pub struct Ls {
 
 impl Ls {
     /// Prints the keys as they arrive. All requests read the same revision.
-    pub fn run(&self, client: &mut Client, form: Form) -> Done {
-        let (key, end) = range_of(&self.prefix, true);
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+        let (key, end) = key_range(&self.prefix, true);
         let flags = if self.values { 0 } else { flag::KEYS_ONLY };
         let mut range = Range { key, end, revision: self.at, limit: self.limit, flags, ..Range::default() };
         loop {
-            let part = client.range_once(&range)?;
-            for kv in &part.kvs {
-                match (form.json, self.values) {
-                    (true, with_value) => print(in_json(kv, with_value).to_string().as_bytes())?,
-                    (false, true) => print(&[&kv.key[..], b"\t", &kv.value].concat())?,
-                    (false, false) => print(&kv.key)?,
+            let page = client.range_once(&range)?;
+            for kv in &page.kvs {
+                match (format.json, self.values) {
+                    (true, with_value) => print_line(kv_to_json(kv, with_value).to_string().as_bytes())?,
+                    (false, true) => print_line(&[&kv.key[..], b"\t", &kv.value].concat())?,
+                    (false, false) => print_line(&kv.key)?,
                 }
             }
-            let left = range.limit.saturating_sub(part.kvs.len() as u32);
-            match part.next {
-                Some(next) if self.limit == 0 || left > 0 => {
-                    let revision = if range.revision == 0 { part.revision } else { range.revision };
-                    range = Range { key: next, revision, limit: left, ..range };
+            let remaining = range.limit.saturating_sub(page.kvs.len() as u32);
+            match page.next {
+                Some(next) if self.limit == 0 || remaining > 0 => {
+                    let revision = if range.revision == 0 { page.revision } else { range.revision };
+                    range = Range { key: next, revision, limit: remaining, ..range };
                 }
                 _ => return Ok(ExitCode::SUCCESS),
             }
@@ -88,16 +88,17 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn run(&self, client: &mut Client, form: Form) -> Done {
-        let (key, end) = range_of(&self.key, self.prefix);
-        let watch = client.watch(History { key, end, revision: self.from, ..History::default() })?;
-        let mut seen = 0;
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+        let (key, end) = key_range(&self.key, self.prefix);
+        let watch =
+            client.watch(HistoryQuery { key, end, revision: self.from, ..HistoryQuery::default() })?;
+        let mut printed = 0;
         loop {
-            let Some(all) = client.next_changes(watch, Duration::from_secs(60))? else { continue };
-            for change in &all.changes {
-                show(change, form)?;
-                seen += 1;
-                if seen == self.count {
+            let Some(batch) = client.next_changes(watch, Duration::from_secs(60))? else { continue };
+            for change in &batch.changes {
+                print_change(change, format)?;
+                printed += 1;
+                if printed == self.count {
                     return Ok(ExitCode::SUCCESS);
                 }
             }
@@ -105,15 +106,15 @@ impl Watch {
     }
 }
 
-fn show(change: &Change, form: Form) -> std::io::Result<()> {
-    let kv = &change.now;
-    if form.json {
-        let mut object = in_json(kv, !change.deleted);
+fn print_change(change: &Change, format: OutputFormat) -> std::io::Result<()> {
+    let kv = &change.current;
+    if format.json {
+        let mut object = kv_to_json(kv, !change.deleted);
         object["deleted"] = json!(change.deleted);
-        return print(object.to_string().as_bytes());
+        return print_line(object.to_string().as_bytes());
     }
     match change.deleted {
-        true => print(&[b"del\t", &kv.key[..]].concat()),
-        false => print(&[b"put\t", &kv.key[..], b"\t", &kv.value].concat()),
+        true => print_line(&[b"del\t", &kv.key[..]].concat()),
+        false => print_line(&[b"put\t", &kv.key[..], b"\t", &kv.value].concat()),
     }
 }

@@ -1,12 +1,12 @@
-//! `txn`: a transaction from JSON.
+//! The `txn` command, which reads a transaction as JSON.
 
 use std::process::ExitCode;
 
-use quorate_client::{Client, Compare, Delete, Must, Node, Outcome, Put, Range, Step, Target, Txn};
+use quorate_client::{Client, Compare, CompareOp, Delete, Node, Outcome, Put, Range, Step, Target, Txn};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Done, NO, in_json, print, range_of};
+use super::{CommandResult, EXIT_NO_MATCH, key_range, kv_to_json, print_line};
 
 pub const FORM: &str = r#"Each part may be left out:
 
@@ -19,7 +19,7 @@ pub const FORM: &str = r#"Each part may be left out:
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Form {
+struct TxnInput {
     #[serde(default, rename = "if")]
     conditions: Vec<Condition>,
     #[serde(default)]
@@ -33,7 +33,7 @@ struct Form {
 struct Condition {
     key: String,
     #[serde(default)]
-    is: Is,
+    is: Operator,
     value: Option<String>,
     version: Option<u64>,
     created: Option<u64>,
@@ -41,7 +41,7 @@ struct Condition {
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
-enum Is {
+enum Operator {
     #[default]
     #[serde(rename = "=")]
     Equal,
@@ -73,7 +73,7 @@ enum Action {
 }
 
 impl Condition {
-    fn compare(self) -> Result<Compare, String> {
+    fn into_compare(self) -> Result<Compare, String> {
         let targets = [
             self.value.map(|value| Target::Value(value.into())),
             self.version.map(Target::Version),
@@ -87,13 +87,13 @@ impl Condition {
                 self.key
             ));
         };
-        let must_be = match self.is {
-            Is::Equal => Must::Equal,
-            Is::NotEqual => Must::NotEqual,
-            Is::Less => Must::Less,
-            Is::Greater => Must::Greater,
+        let op = match self.is {
+            Operator::Equal => CompareOp::Equal,
+            Operator::NotEqual => CompareOp::NotEqual,
+            Operator::Less => CompareOp::Less,
+            Operator::Greater => CompareOp::Greater,
         };
-        Ok(Compare { key: self.key.into(), end: Vec::new(), must_be, target })
+        Ok(Compare { key: self.key.into(), end: Vec::new(), op, target })
     }
 }
 
@@ -104,40 +104,40 @@ impl From<Action> for Step {
                 Step::Put(Put { key: put.into(), value: value.into(), ..Put::default() })
             }
             Action::Del { del, prefix } => {
-                let (key, end) = range_of(&del, prefix);
+                let (key, end) = key_range(&del, prefix);
                 Step::Delete(Delete { key, end, ..Delete::default() })
             }
             Action::Get { get, prefix } => {
-                let (key, end) = range_of(&get, prefix);
+                let (key, end) = key_range(&get, prefix);
                 Step::Range(Range { key, end, ..Range::default() })
             }
         }
     }
 }
 
-fn parsed(text: &str) -> Result<Txn, String> {
-    let form: Form = serde_json::from_str(text)
-        .map_err(|why| format!("standard input is not a transaction: {why}; see quorate txn --help"))?;
-    let compares = form.conditions.into_iter().map(Condition::compare).collect::<Result<_, _>>()?;
+fn parse_txn(text: &str) -> Result<Txn, String> {
+    let input: TxnInput = serde_json::from_str(text)
+        .map_err(|error| format!("standard input is not a transaction: {error}; see quorate txn --help"))?;
+    let compares = input.conditions.into_iter().map(Condition::into_compare).collect::<Result<_, _>>()?;
     let steps = |actions: Vec<Action>| actions.into_iter().map(Step::from).collect();
-    Ok(Txn { nodes: vec![Node { compares, then: steps(form.then), otherwise: steps(form.otherwise) }] })
+    Ok(Txn { nodes: vec![Node { compares, then: steps(input.then), otherwise: steps(input.otherwise) }] })
 }
 
-pub fn run(client: &mut Client) -> Done {
-    let txn = parsed(&std::io::read_to_string(std::io::stdin())?)?;
+pub fn run(client: &mut Client) -> CommandResult {
+    let txn = parse_txn(&std::io::read_to_string(std::io::stdin())?)?;
     let (succeeded, steps) = client.txn(txn)?;
     for step in steps {
-        print(told(&step).to_string().as_bytes())?;
+        print_line(outcome_to_json(&step).to_string().as_bytes())?;
     }
-    Ok(if succeeded { ExitCode::SUCCESS } else { NO.into() })
+    Ok(if succeeded { ExitCode::SUCCESS } else { EXIT_NO_MATCH.into() })
 }
 
-fn told(step: &Outcome) -> Value {
+fn outcome_to_json(step: &Outcome) -> Value {
     match step {
         Outcome::Put { revision, .. } => json!({ "put": revision }),
         Outcome::Deleted(deleted) => json!({ "deleted": deleted.count }),
-        Outcome::Ranged(found) => {
-            json!({ "found": found.kvs.iter().map(|kv| in_json(kv, true)).collect::<Vec<_>>() })
+        Outcome::Ranged(range) => {
+            json!({ "found": range.kvs.iter().map(|kv| kv_to_json(kv, true)).collect::<Vec<_>>() })
         }
         other => json!({ "refused": format!("{other:?}") }),
     }
@@ -149,17 +149,17 @@ mod tests {
 
     #[test]
     fn a_transaction_is_read_from_json() {
-        let txn = parsed(r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#).unwrap();
+        let txn = parse_txn(r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#).unwrap();
         let node = &txn.nodes[0];
-        assert_eq!((node.compares[0].must_be, &node.compares[0].target), (Must::Less, &Target::Version(2)));
+        assert_eq!((node.compares[0].op, &node.compares[0].target), (CompareOp::Less, &Target::Version(2)));
         assert!(matches!(&node.then[..], [Step::Put(_), Step::Delete(delete)] if delete.end == b"b0"));
-        for (text, why) in [
+        for (text, expected) in [
             (r#"{"if":[{"key":"a"}]}"#, "needs one of"),
             (r#"{"if":[{"key":"a","value":"x","version":1}]}"#, "needs one of"),
             (r#"{"then":[{"put":"a"}]}"#, "not a transaction"),
             (r#"{"than":[]}"#, "not a transaction"),
         ] {
-            assert!(parsed(text).unwrap_err().contains(why), "{text}");
+            assert!(parse_txn(text).unwrap_err().contains(expected), "{text}");
         }
     }
 
@@ -167,6 +167,6 @@ mod tests {
     #[test]
     fn the_example_is_a_transaction() {
         let (from, to) = (FORM.find('{').unwrap(), FORM.rfind("] }").unwrap() + 3);
-        assert_eq!(parsed(&FORM[from..to]).unwrap().nodes[0].then.len(), 3);
+        assert_eq!(parse_txn(&FORM[from..to]).unwrap().nodes[0].then.len(), 3);
     }
 }

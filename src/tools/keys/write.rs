@@ -1,4 +1,4 @@
-//! `put`, `del`.
+//! The `put` and `del` commands.
 
 use std::io::Read;
 use std::process::ExitCode;
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use quorate_client::{self as client, Client, Delete};
 use serde_json::json;
 
-use super::{Done, Form, NO, lease_id, print, range_of};
+use super::{CommandResult, EXIT_NO_MATCH, OutputFormat, key_range, lease_id, print_line};
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -14,13 +14,13 @@ pub struct Put {
     key: String,
     /// The value; without it, standard input is read.
     value: Option<String>,
-    /// Delete the key when this lease ends.
+    /// Attach the key to this lease.
     #[arg(long, value_name = "LEASE", value_parser = lease_id)]
     lease: Option<u64>,
 }
 
 impl Put {
-    pub fn run(self, client: &mut Client, form: Form) -> Done {
+    pub fn run(self, client: &mut Client, format: OutputFormat) -> CommandResult {
         let mut value = Vec::new();
         match self.value {
             Some(text) => value = text.into(),
@@ -29,8 +29,8 @@ impl Put {
         let put =
             client::Put { key: self.key.into(), value, lease: self.lease.unwrap_or(0), ..Default::default() };
         let (revision, _) = client.put_with(put)?;
-        if form.json {
-            print(json!({ "revision": revision }).to_string().as_bytes())?;
+        if format.json {
+            print_line(json!({ "revision": revision }).to_string().as_bytes())?;
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -46,13 +46,13 @@ pub struct Del {
 }
 
 impl Del {
-    pub fn run(&self, client: &mut Client, form: Form) -> Done {
-        let (key, end) = range_of(&self.key, self.prefix);
+    pub fn run(&self, client: &mut Client, format: OutputFormat) -> CommandResult {
+        let (key, end) = key_range(&self.key, self.prefix);
         let deleted = client.delete_range(Delete { key, end, ..Delete::default() })?;
-        if form.json {
-            let said = json!({ "deleted": deleted.count, "revision": deleted.revision });
-            print(said.to_string().as_bytes())?;
+        if format.json {
+            let output = json!({ "deleted": deleted.count, "revision": deleted.revision });
+            print_line(output.to_string().as_bytes())?;
         }
-        Ok(if deleted.count == 0 { NO.into() } else { ExitCode::SUCCESS })
+        Ok(if deleted.count == 0 { EXIT_NO_MATCH.into() } else { ExitCode::SUCCESS })
     }
 }

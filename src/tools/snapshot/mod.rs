@@ -1,4 +1,4 @@
-//! `quorate snapshot`: saves the whole state of a running cluster in one file, checks it, brings it up to a later moment, and
+//! `quorate snapshot` saves the state of a running cluster to a file, verifies such a file, rolls it forward with the log, or
 //! restores a cluster from it.
 
 mod backup;
@@ -15,7 +15,7 @@ pub use replay::replay_all;
 pub use save::publish;
 pub use standalone::load;
 
-use crate::tools::nodes::Nodes;
+use crate::tools::nodes::AdminTargets;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -27,23 +27,23 @@ pub struct Args {
 enum Action {
     /// Take a snapshot of the cluster, and write it to FILE; or keep backups in a folder, with --to.
     Save {
-        /// Must not exist.
+        /// The output file, which must not exist.
         #[arg(required_unless_present_any = ["to", "to_command"])]
         file: Option<PathBuf>,
-        /// Save the state that one node has now, without asking a leader how far the cluster is.
+        /// Save one node's current state, which may be stale, without contacting the leader.
         #[arg(long)]
         existing: bool,
         #[command(flatten)]
         kept: backup::BackupArgs,
         #[command(flatten)]
-        nodes: Nodes,
+        nodes: AdminTargets,
     },
-    /// Check a file as a node would before it serves from it. Needs no node.
+    /// Verify a snapshot file offline, with the checks that a node runs when loading it.
     Verify { file: PathBuf },
-    /// Bring a snapshot up to a later moment with the log that followed it. `restore` takes the result.
+    /// Roll a snapshot forward by replaying the log. The result can be passed to `restore`.
     Replay(replay::Args),
-    /// Make the data directory of a new cluster from FILE: once for each of its founding members, each time with the same file,
-    /// cluster and members.
+    /// Create a data directory for a new cluster from FILE. Run this for each founding member, with the same file, cluster and
+    /// members.
     Restore {
         file: PathBuf,
         /// The node's configuration file.
@@ -56,34 +56,34 @@ enum Action {
 
 pub fn run(args: Args) -> Result<(), String> {
     match args.action {
-        Action::Save { file: Some(file), existing, nodes, .. } => save::once(&file, existing, &nodes),
-        Action::Save { file: None, existing, kept, nodes } => kept.run(existing, nodes),
+        Action::Save { file: Some(file), existing, nodes, .. } => save::save_to_file(&file, existing, &nodes),
+        Action::Save { file: None, existing, kept: backup, nodes } => backup.run(existing, nodes),
         Action::Verify { file } => {
-            let (standalone, checked, _, (records, bytes)) =
+            let (standalone, verified, _, (records, bytes)) =
                 standalone::read(&file, drive::budget::default() / 2)?;
             println!(
                 "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
                 standalone.path.display(),
-                checked.trailer.cluster,
-                checked.trailer.index
+                verified.trailer.cluster,
+                verified.trailer.index
             );
             Ok(())
         }
         Action::Replay(args) => replay::run(&args),
         Action::Restore { file, config, keys } => {
-            let config = super::serve::checked(config.as_deref(), *keys, config::Args::default())?;
+            let config = super::serve::load_config(config.as_deref(), *keys, config::Args::default())?;
             let cluster = restore(&file, &config)?;
-            println!("node {} of cluster {cluster} can start in {}", config.node, config.data.display());
+            println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
             Ok(())
         }
     }
 }
 
-/// Makes the data directory of a founding member from a snapshot.
+/// Creates the data directory of a founding member from a snapshot.
 pub fn restore(file: &Path, config: &config::Config) -> Result<ClusterId, String> {
-    let most = config.memory.unwrap_or_else(drive::budget::default) / 2;
-    let (mut standalone, checked, machine, _) = standalone::read(file, most)?;
-    let newest = machine.core().newest_life();
+    let memory_limit = config.memory_limit.unwrap_or_else(drive::budget::default) / 2;
+    let (mut standalone, verified, machine, _) = standalone::read(file, memory_limit)?;
+    let max_boot = machine.core().max_boot_count();
     drop(machine);
-    drive::format_over(config, &checked, newest, &mut standalone).map_err(|e| e.to_string())
+    drive::format_from_snapshot(config, &verified, max_boot, &mut standalone).map_err(|e| e.to_string())
 }

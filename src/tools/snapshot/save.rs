@@ -1,4 +1,4 @@
-//! Fetches the whole state of a running cluster into a file, once.
+//! Downloads a snapshot of a running cluster to a file.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -9,103 +9,116 @@ use quorate_journal::snapshot::Trailer;
 use rustix::fs::{Advice, fadvise};
 
 use super::standalone;
-use crate::tools::http::{self, Door};
-use crate::tools::nodes::{self, Nodes};
+use crate::tools::http::{self, AdminEndpoint};
+use crate::tools::nodes::{self, AdminTargets};
 use crate::tools::private_file;
 
-/// The time limit for more bytes to arrive, and for a node to write its whole state and to read it back.
-const PATIENCE: Duration = Duration::from_secs(30);
-const WRITTEN: Duration = Duration::from_secs(600);
+/// The timeout for each read during the download.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node may take to write and verify its snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Saves a snapshot in a file that must not exist.
-pub fn once(path: &Path, existing: bool, nodes: &Nodes) -> Result<(), String> {
-    let at = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+pub fn save_to_file(path: &Path, existing: bool, nodes: &AdminTargets) -> Result<(), String> {
+    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     if path.exists() {
-        return Err(at(&"it exists; name another file"));
+        return Err(with_path(&"it exists; name another file"));
     }
-    let part = path.with_added_extension("part");
-    let (trailer, from) = pull(&part, existing, nodes)?;
-    publish(&part, path).map_err(|e| at(&e))?;
-    println!("{}", told(path, &trailer, &from));
+    let temp_path = path.with_added_extension("part");
+    let (trailer, source) = download(&temp_path, existing, nodes)?;
+    publish(&temp_path, path).map_err(|e| with_path(&e))?;
+    println!("{}", summary(path, &trailer, &source));
     Ok(())
 }
 
-pub fn told(path: &Path, trailer: &Trailer, from: &Door) -> String {
+pub fn summary(path: &Path, trailer: &Trailer, source: &AdminEndpoint) -> String {
     let Trailer { cluster, index, length, .. } = trailer;
-    format!("{}: cluster {cluster}, batch {index}, {length} bytes, from {}", path.display(), from.at)
+    format!("{}: cluster {cluster}, batch {index}, {length} bytes, from {}", path.display(), source.address)
 }
 
-/// Makes the cluster take a snapshot, writes it to `part` and checks it. Removes the file if it is incomplete.
-pub fn pull(part: &Path, existing: bool, nodes: &Nodes) -> Result<(Trailer, Door), String> {
-    let from = if existing { nodes.doors()?.swap_remove(0) } else { take(nodes)? };
-    let trailer = fetch(&from, part).and_then(|()| standalone::verify(part)).inspect_err(|_| {
-        let _ = std::fs::remove_file(part);
-    })?;
-    Ok((trailer, from))
+/// Makes the cluster take a snapshot, writes it to `temp_path` and checks it. Removes the file if it is incomplete.
+pub fn download(
+    temp_path: &Path,
+    existing: bool,
+    nodes: &AdminTargets,
+) -> Result<(Trailer, AdminEndpoint), String> {
+    let source = if existing { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
+    let trailer =
+        fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path)).inspect_err(|_| {
+            let _ = std::fs::remove_file(temp_path);
+        })?;
+    Ok((trailer, source))
 }
 
-/// Gives a complete and synced file its final name.
-pub fn publish(part: &Path, path: &Path) -> std::io::Result<()> {
-    std::fs::rename(part, path)?;
+/// Atomically renames a complete, synced file to its final name, and syncs the directory.
+pub fn publish(temp_path: &Path, path: &Path) -> std::io::Result<()> {
+    std::fs::rename(temp_path, path)?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(folder)?.sync_all()
 }
 
-/// Puts a mark into the log, and returns the first node whose state has passed it. An older release sends only a snapshot that
-/// it has written, so this waits for the snapshot or checkpoint that the mark causes.
-fn take(nodes: &Nodes) -> Result<Door, String> {
-    // A follower forwards the order to the leader. Older releases do not, so there the leader is asked directly.
-    let order = || {
-        let asked = nodes::order(&nodes.led()?.door, "POST", "/snapshot");
-        asked.or_else(|why| nodes.order("POST", "/snapshot").map(|(_, answer)| answer).map_err(|_| why))
+/// Has the leader append a snapshot marker to the log, and returns the first node with a snapshot or checkpoint at or after it.
+/// The wait is needed because an older release can send only a snapshot that it has already written.
+fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint, String> {
+    // A follower forwards the request to the leader. Older releases do not, so fall back to contacting the leader directly.
+    let request_snapshot = || {
+        let result = nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", "/snapshot");
+        result.or_else(|error| {
+            nodes.send_to_leader("POST", "/snapshot").map(|(_, response)| response).map_err(|_| error)
+        })
     };
-    let wanted = order()?["index"].as_u64().ok_or("the leader runs an older release; pass --existing")?;
-    let (begin, mut seen) = (Instant::now(), None);
+    let target_index =
+        request_snapshot()?["index"].as_u64().ok_or("the leader runs an older release; pass --existing")?;
+    let (start, mut previous_index) = (Instant::now(), None);
     loop {
-        let said = nodes.ask_all()?;
-        let index = said.iter().filter_map(|said| said.number("snapshot")).max();
-        if let Some(from) = said.into_iter().find(|said| said.number("snapshot") >= Some(wanted)) {
-            return Ok(from.door);
+        let status = nodes.fetch_statuses()?;
+        let index = status.iter().filter_map(|status| status.number("snapshot")).max();
+        if let Some(source) =
+            status.into_iter().find(|status| status.number("snapshot") >= Some(target_index))
+        {
+            return Ok(source.endpoint);
         }
-        // If another snapshot was under way, the order was ignored, and is repeated.
-        if seen.is_some() && seen != index {
-            order()?;
+        // An earlier snapshot has just finished. The request was ignored while that one was in progress, so repeat it.
+        if previous_index.is_some() && previous_index != index {
+            request_snapshot()?;
         }
-        seen = index;
-        if begin.elapsed() > WRITTEN {
-            return Err(format!("no node has written its snapshot after {WRITTEN:?}; see the nodes' logs"));
+        previous_index = index;
+        if start.elapsed() > SNAPSHOT_TIMEOUT {
+            return Err(format!(
+                "no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs"
+            ));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-fn fetch(door: &Door, part: &Path) -> Result<(), String> {
-    let from = door.at;
-    let lost = |e: std::io::Error| format!("{from} stopped sending: {e}; try again");
-    let at = |e: std::io::Error| format!("{}: {e}", part.display());
-    let asked = http::open(door, "GET", "/snapshot", PATIENCE);
-    let (code, length, mut body) = asked.map_err(|e| nodes::unreached(from, &e))?;
+fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<(), String> {
+    let source = endpoint.address;
+    let read_error = |e: std::io::Error| format!("{source} stopped sending: {e}; try again");
+    let with_path = |e: std::io::Error| format!("{}: {e}", temp_path.display());
+    let result = http::open(endpoint, "GET", "/snapshot", READ_TIMEOUT);
+    let (code, length, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
         let mut text = String::new();
-        body.take(64 << 10).read_to_string(&mut text).map_err(lost)?;
+        body.take(64 << 10).read_to_string(&mut text).map_err(read_error)?;
         let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        return Err(format!("{from} refuses: {}", value["error"].as_str().unwrap_or(text.trim())));
+        return Err(format!("{source} refuses: {}", value["error"].as_str().unwrap_or(text.trim())));
     }
-    let mut out = private_file::create(part).map_err(at)?;
-    let (mut piece, mut got) = (vec![0; 256 << 10], 0);
+    let mut out = private_file::create(temp_path).map_err(with_path)?;
+    let (mut buf, mut received) = (vec![0; 256 << 10], 0);
     loop {
-        match body.read(&mut piece).map_err(lost)? {
+        match body.read(&mut buf).map_err(read_error)? {
             0 => break,
             n => {
-                out.write_all(&piece[..n]).map_err(at)?;
-                got += n as u64;
+                out.write_all(&buf[..n]).map_err(with_path)?;
+                received += n as u64;
             }
         }
     }
-    if length != Some(got) {
-        return Err(format!("{from} sent {got} of {} bytes; try again", length.unwrap_or(0)));
+    if length != Some(received) {
+        return Err(format!("{source} sent {received} of {} bytes; try again", length.unwrap_or(0)));
     }
-    out.sync_all().map_err(at)?;
+    out.sync_all().map_err(with_path)?;
     // Drops the cached pages, so that the check reads the file from the disk.
-    fadvise(&out, 0, None, Advice::DontNeed).map_err(|e| at(e.into()))
+    fadvise(&out, 0, None, Advice::DontNeed).map_err(|e| with_path(e.into()))
 }

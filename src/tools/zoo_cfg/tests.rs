@@ -3,26 +3,26 @@ use quorate_base::ports::Listener;
 
 use super::*;
 
-/// Maps the file as on the host `own`, with this `id` in `myid`.
-fn mapped_on(own: &str, text: &str, id: &str) -> Result<Zoo, String> {
+/// Parses `text` as if on the host `hostname`, with `id` in the `myid` file.
+fn parse_on_host(hostname: &str, text: &str, id: &str) -> Result<ZooConfig, String> {
     let resolve = |host: &str, port| match host {
         "zk1" => Some(SocketAddr::from(([10, 0, 0, 1], port))),
         "zk2" => Some(SocketAddr::from(([10, 0, 0, 2], port))),
         _ => host.parse().ok().map(|ip| SocketAddr::new(ip, port)),
     };
     let read = |path: &Path| match path.to_str()? {
-        "/proc/sys/kernel/hostname" => Some(format!("{own}\n")),
+        "/proc/sys/kernel/hostname" => Some(format!("{hostname}\n")),
         "/conf/zoo.cfg.dynamic" => {
             Some("server.1=zk1:2888:3888;2181\nserver.2=zk2:2888:3888;2181\nversion=1\n".into())
         }
         path if path.ends_with("/myid") => Some(id.into()),
         _ => None,
     };
-    map(text, &Environment { read: &read, resolve: &resolve })
+    parse(text, &Environment { read: &read, resolve: &resolve })
 }
 
-fn mapped(text: &str, id: &str) -> Result<Zoo, String> {
-    mapped_on("zk1", text, id)
+fn parse_config(text: &str, id: &str) -> Result<ZooConfig, String> {
+    parse_on_host("zk1", text, id)
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn an_ensembles_configuration_is_read() {
     let text = "# two servers\ntickTime=2000\ndataDir=/var/zk\nclientPort=2181\nclientPortAddress=127.0.0.1\n\
         initLimit=10\nmaxClientCnxns = 0\n4lw.commands.whitelist=srvr, mntr\nserver.1=zk1:2888:3888\n\
         server.2=zk2:2888:3888:participant;2181\nsnapshot.trust.empty=true\nforceSync=no\nreconfigEnabled=true\n";
-    let Zoo { args, ensemble, warnings, .. } = mapped(text, "2\n").unwrap();
+    let ZooConfig { args, ensemble, warnings, .. } = parse_config(text, "2\n").unwrap();
     assert_eq!(args.node, Some(2));
     assert_eq!(args.data, Some(PathBuf::from("/var/zk/quorate")));
     let zk = &args.doors.zk;
@@ -41,85 +41,90 @@ fn an_ensembles_configuration_is_read() {
     let ensemble = ensemble.unwrap();
     assert_eq!(ensemble.members, [(NodeId(1), "zk1:2888".into()), (NodeId(2), "zk2:2888".into())]);
     assert_eq!(ensemble.listen, SocketAddr::from(([10, 0, 0, 2], 2888)));
-    let other = mapped(text, "1").unwrap().ensemble.unwrap();
+    let other = parse_config(text, "1").unwrap().ensemble.unwrap();
     assert_eq!(other.cluster, ensemble.cluster, "every node finds the same name");
 }
 
 #[test]
 fn a_server_with_a_wildcard_address_matches_its_entry_on_other_servers() {
-    let file = |one: &str, two: &str| {
-        format!("dataDir=/d\nclientPort=2181\nserver.1={one}:2888:3888\nserver.2={two}:2888:3888\n")
+    let file = |host1: &str, host2: &str| {
+        format!("dataDir=/d\nclientPort=2181\nserver.1={host1}:2888:3888\nserver.2={host2}:2888:3888\n")
     };
-    let at = |own, text: String, id| mapped_on(own, &text, id).unwrap().ensemble.unwrap();
-    let first = at("zk1", file("0.0.0.0", "zk2"), "1");
-    let second = at("zk2", file("zk1", "0.0.0.0"), "2");
+    let ensemble_on =
+        |hostname, text: String, id| parse_on_host(hostname, &text, id).unwrap().ensemble.unwrap();
+    let first = ensemble_on("zk1", file("0.0.0.0", "zk2"), "1");
+    let second = ensemble_on("zk2", file("zk1", "0.0.0.0"), "2");
     assert_eq!((first.cluster, &first.members), (second.cluster, &second.members));
     assert_eq!(first.listen, SocketAddr::from(([0, 0, 0, 0], 2888)));
     assert_ne!(
         first.cluster,
-        at("zk1", file("zk1", "zk3"), "1").cluster,
+        ensemble_on("zk1", file("zk1", "zk3"), "1").cluster,
         "other servers are another cluster"
     );
 }
 
 #[test]
 fn servers_may_be_listed_in_a_separate_file() {
-    let zoo = mapped("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
+    let zoo = parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
     assert_eq!(zoo.ensemble.unwrap().members.len(), 2);
     assert_eq!(zoo.args.doors.zk.zk, Some("0.0.0.0:2181".parse().unwrap()));
     assert_eq!(zoo.warnings, [""; 0]);
-    assert!(mapped("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none"));
+    assert!(parse_config("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none"));
 }
 
 #[test]
 fn members_do_not_authenticate_each_other_by_default() {
     let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888:observer\n";
-    let entered = |keys: config::Args, new| {
-        let Zoo { args, ensemble, .. } = mapped(text, "1").unwrap();
-        let mut config = keys.or(args.clone()).check(1).unwrap();
-        let said = ensemble.unwrap().enter(&mut config, &args, new).unwrap();
-        (config, said)
+    let apply = |flags: config::Args, is_bootstrap| {
+        let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
+        let mut config = flags.or(args.clone()).check(1).unwrap();
+        let warning = ensemble.unwrap().apply_to(&mut config, &args, is_bootstrap).unwrap();
+        (config, warning)
     };
-    let (config, said) = entered(config::Args::default(), true);
-    assert!(said.unwrap().contains("--peer-secret"));
+    let (config, warning) = apply(config::Args::default(), true);
+    assert!(warning.unwrap().contains("--peer-secret"));
     assert!(config.listen.contains(&(Listener::PEERS, "10.0.0.1:2888".parse().unwrap())));
     assert_eq!((config.members.len(), &config.learners), (2, &vec![NodeId(2)]));
     assert!(config.cluster.is_some());
     let secret = config::Args { peer_secret: Some("/secret".into()), ..config::Args::default() };
-    let (config, said) = entered(secret, false);
-    assert_eq!((config.cluster, said), (None, None), "a directory that is there knows its cluster");
+    let (config, warning) = apply(secret, false);
+    assert_eq!((config.cluster, warning), (None, None), "a directory that is there knows its cluster");
 }
 
 #[test]
 fn an_ensemble_keeps_its_certificates() {
     let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888\nsslQuorum=true\n\
         secureClientPort=2281\nssl.keyStore.location=/k.pem\nssl.trustStore.location=/ca.pem\nssl.clientAuth=want\n";
-    let entered = |text: &str| {
-        let Zoo { args, ensemble, .. } = mapped(text, "1").unwrap();
+    let apply = |text: &str| {
+        let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
         let mut config = args.clone().check(1).unwrap();
-        ensemble.unwrap().enter(&mut config, &args, true).map(|said| (config, said))
+        ensemble.unwrap().apply_to(&mut config, &args, true).map(|warning| (config, warning))
     };
-    let refused = entered(text).unwrap_err();
-    assert!(refused.contains("ssl.quorum.keyStore.location"), "{refused}");
+    let error = apply(text).unwrap_err();
+    assert!(error.contains("ssl.quorum.keyStore.location"), "{error}");
     let quorum = "ssl.quorum.keyStore.location=/q.pem\nssl.quorum.trustStore.location=/qca.pem\n";
-    let (config, said) = entered(&format!("{text}{quorum}")).unwrap();
-    let by_host = config.by_host.unwrap();
-    let (clients, peers) = (by_host.clients.unwrap(), by_host.peers.unwrap());
+    let (config, warning) = apply(&format!("{text}{quorum}")).unwrap();
+    let host_tls = config.host_tls.unwrap();
+    let (clients, peers) = (host_tls.clients.unwrap(), host_tls.peers.unwrap());
     assert_eq!((clients.cert, peers.cert), ("/k.pem".into(), "/q.pem".into()));
-    assert_eq!((by_host.demands, peers.ca, said), (Clients::Optional, Some("/qca.pem".into()), None));
+    assert_eq!(
+        (host_tls.client_auth, peers.ca, warning),
+        (ClientAuth::Optional, Some("/qca.pem".into()), None)
+    );
 }
 
 #[test]
 fn the_secure_port_serves_the_door_with_tls() {
     let text = "dataDir=/d\nsecureClientPort=2281\nsecureClientPortAddress=127.0.0.1\nssl.clientAuth=want\n\
         zookeeper.ssl.keyStore.location=/k.pem\nssl.keyStore.type=PEM\nssl.trustStore.location=/ca.pem\n";
-    let Zoo { args, warnings, .. } = mapped(text, "1").unwrap();
+    let ZooConfig { args, warnings, .. } = parse_config(text, "1").unwrap();
     assert_eq!(args.doors.zk.zk_tls, Some("127.0.0.1:2281".parse().unwrap()));
     let [cert, key, ca] = [&args.tls_cert, &args.tls_key, &args.tls_ca].map(|file| file.clone().unwrap());
     assert_eq!([cert, key, ca], ["/k.pem", "/k.pem", "/ca.pem"].map(PathBuf::from));
-    assert_eq!((args.tls_clients, warnings), (Some(Clients::Optional), vec![]));
+    assert_eq!((args.tls_clients, warnings), (Some(ClientAuth::Optional), vec![]));
     // Without usable keys the server must not start, instead of serving the port without TLS or not at all.
-    let Zoo { args, warnings, .. } = mapped("secureClientPort=1\nssl.keyStore.location=/k.jks", "1").unwrap();
+    let ZooConfig { args, warnings, .. } =
+        parse_config("secureClientPort=1\nssl.keyStore.location=/k.jks", "1").unwrap();
     assert!(warnings[0].contains("--tls-cert"), "{warnings:?}");
     assert!(args.check(1).unwrap_err().to_string().contains("tls-cert"));
 }
@@ -127,21 +132,21 @@ fn the_secure_port_serves_the_door_with_tls() {
 #[test]
 fn the_client_port_may_be_given_in_the_server_line() {
     let text = "dataDir=/d\nserver.1=zk1:2888:3888;10.0.0.1:2181\nserver.2=zk2:2888:3888;2182\n";
-    let door = |id| mapped(text, id).unwrap().args.doors.zk.zk;
+    let door = |id| parse_config(text, id).unwrap().args.doors.zk.zk;
     assert_eq!(door("1"), Some("10.0.0.1:2181".parse().unwrap()));
     assert_eq!(door("2"), Some("0.0.0.0:2182".parse().unwrap()));
 }
 
 #[test]
 fn invalid_settings_are_reported() {
-    for (text, id, word) in [
+    for (text, id, expected) in [
         ("clientPort=x", "1", "clientPort"),
         ("dataDir=/d\nserver.1=zk1:1:2\nserver.2=nowhere:1:2", "2", "nowhere"),
         ("dataDir=/d\nserver.1=zk1:1:2\nserver.2=zk2:1:2", "3", "myid"),
         ("dataDir=/d", "x", "myid"),
         ("server.2=zk2:1:2:sleeper", "1", "observer"),
     ] {
-        let why = mapped(text, id).unwrap_err();
-        assert!(why.contains(word), "{why}");
+        let error = parse_config(text, id).unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }

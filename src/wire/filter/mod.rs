@@ -3,25 +3,25 @@
 
 mod parse;
 
-use parse::{Operator, Tree};
+use parse::{Expr, Operator};
 use serde_json::Value;
 
 use super::pattern::{self, Pattern};
 
 /// The type of a field. A field that a row omits has its type's zero value.
 #[derive(Debug, PartialEq)]
-pub enum Shape {
+pub enum FieldType {
     Text,
-    Whole,
+    Integer,
     Bool,
-    Texts,
-    /// A list of structs. A test succeeds if any element matches.
+    StringList,
+    /// A list of structs. A predicate matches if any element matches.
     List(&'static Fields),
-    Map(&'static Shape),
+    Map(&'static FieldType),
     Struct(&'static Fields),
 }
 
-pub type Fields = [(&'static str, Shape)];
+pub type Fields = [(&'static str, FieldType)];
 
 /// The maximum number of regular expressions in a filter.
 const PATTERNS_MAX: usize = 16;
@@ -29,23 +29,23 @@ const TERMS_MAX: usize = 128;
 
 #[derive(Debug)]
 pub struct Filter {
-    tree: Tree<Test>,
-    /// The cost of testing a row, as a multiple of the cost of parsing it.
+    expr: Expr<Predicate>,
+    /// The cost of evaluating the filter on a row, as a multiple of the cost of parsing the row.
     pub cost: usize,
 }
 
 #[derive(Debug)]
-struct Test {
+struct Predicate {
     path: Vec<String>,
     fields: &'static Fields,
-    wanted: Wanted,
+    condition: Condition,
     negated: bool,
 }
 
 #[derive(Debug)]
-enum Wanted {
+enum Condition {
     Equal(Value),
-    Holds(String),
+    Contains(String),
     Matches(Pattern),
     Empty,
 }
@@ -53,124 +53,135 @@ enum Wanted {
 impl Filter {
     /// Parses and type-checks a filter. The error texts are Consul's.
     pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, String> {
-        let (mut patterns, mut terms) = (0, 0);
-        let mut test = |found: parse::Match| {
-            patterns += usize::from(found.operator == Operator::Matches);
-            terms += 1;
-            match patterns > PATTERNS_MAX {
+        let (mut pattern_count, mut term_count) = (0, 0);
+        let mut predicate = |term: parse::Comparison| {
+            pattern_count += usize::from(term.operator == Operator::Matches);
+            term_count += 1;
+            match pattern_count > PATTERNS_MAX {
                 true => Err(format!("a filter has at most {PATTERNS_MAX} regular expressions")),
-                false if terms > TERMS_MAX => Err(format!("a filter has at most {TERMS_MAX} terms")),
-                false => Test::new(found, fields),
+                false if term_count > TERMS_MAX => Err(format!("a filter has at most {TERMS_MAX} terms")),
+                false => Predicate::new(term, fields),
             }
         };
-        let tree = parse::parse(text).and_then(|tree| tree.try_map(&mut test));
-        tree.map(|tree| Filter { tree, cost: patterns.max(1) + terms / 8 })
-            .map_err(|why| format!("Failed to create boolean expression evaluator: {why}"))
+        let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut predicate));
+        expr.map(|expr| Filter { expr, cost: pattern_count.max(1) + term_count / 8 })
+            .map_err(|error| format!("Failed to create boolean expression evaluator: {error}"))
     }
 
-    pub fn fits(&self, row: &Value) -> bool {
-        self.tree.fits(&|test| test.among(test.fields, &test.path, Some(row)))
+    pub fn matches(&self, row: &Value) -> bool {
+        self.expr.evaluate(&|predicate| predicate.matches_field(predicate.fields, &predicate.path, Some(row)))
     }
 }
 
-impl Test {
-    fn new(found: parse::Match, fields: &'static Fields) -> Result<Test, String> {
-        let parse::Match { path, operator, negated, value } = found;
+impl Predicate {
+    fn new(term: parse::Comparison, fields: &'static Fields) -> Result<Predicate, String> {
+        let parse::Comparison { path, operator, negated, value } = term;
         let selector = path.join(".");
-        let shape = shape_of(fields, &path)?;
-        let unfit =
+        let field_type = type_at_path(fields, &path)?;
+        let operator_error =
             || Err(format!("Invalid match operator {:?} for selector {selector:?}", operator.name(negated)));
-        let uncoerced = || format!("Failed to coerce value {value:?} for selector {selector:?}");
-        let wanted = match (operator, shape) {
-            (Operator::Equal, Shape::Text) => Wanted::Equal(value.into()),
-            (Operator::Equal, Shape::Whole) => {
-                Wanted::Equal(value.parse::<i64>().map_err(|_| uncoerced())?.into())
+        let coercion_error = || format!("Failed to coerce value {value:?} for selector {selector:?}");
+        let condition = match (operator, field_type) {
+            (Operator::Equal, FieldType::Text) => Condition::Equal(value.into()),
+            (Operator::Equal, FieldType::Integer) => {
+                Condition::Equal(value.parse::<i64>().map_err(|_| coercion_error())?.into())
             }
-            (Operator::Equal, Shape::Bool) => Wanted::Equal(truth(&value).ok_or_else(uncoerced)?.into()),
-            (Operator::In, Shape::Text | Shape::Texts | Shape::Map(_)) => Wanted::Holds(value),
-            (Operator::Matches, Shape::Text) => Wanted::Matches(
+            (Operator::Equal, FieldType::Bool) => {
+                Condition::Equal(parse_bool(&value).ok_or_else(coercion_error)?.into())
+            }
+            (Operator::In, FieldType::Text | FieldType::StringList | FieldType::Map(_)) => {
+                Condition::Contains(value)
+            }
+            (Operator::Matches, FieldType::Text) => Condition::Matches(
                 pattern::compile(&value)
-                    .map_err(|why| format!("Failed to compile regular expression {value:?}: {why}"))?,
+                    .map_err(|error| format!("Failed to compile regular expression {value:?}: {error}"))?,
             ),
-            (Operator::Empty, Shape::Texts | Shape::List(_) | Shape::Map(_)) => Wanted::Empty,
-            _ => return unfit(),
+            (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => {
+                Condition::Empty
+            }
+            _ => return operator_error(),
         };
-        Ok(Test { path, fields, wanted, negated })
+        Ok(Predicate { path, fields, condition, negated })
     }
 
-    fn among(&self, fields: &'static Fields, path: &[String], value: Option<&Value>) -> bool {
+    fn matches_field(&self, fields: &'static Fields, path: &[String], value: Option<&Value>) -> bool {
         let Some((first, rest)) = path.split_first() else { return false };
         let field = fields.iter().find(|(name, _)| name == first);
-        field.is_some_and(|(name, shape)| self.holds(shape, rest, value.and_then(|value| value.get(*name))))
+        field.is_some_and(|(name, field_type)| {
+            self.matches_path(field_type, rest, value.and_then(|value| value.get(*name)))
+        })
     }
 
-    fn holds(&self, shape: &'static Shape, path: &[String], value: Option<&Value>) -> bool {
-        match shape {
-            _ if path.is_empty() => self.is_met(shape, value) != self.negated,
-            Shape::Struct(fields) => self.among(fields, path, value),
-            // An empty list never matches, even for a negated test.
-            Shape::List(fields) => value
+    fn matches_path(&self, field_type: &'static FieldType, path: &[String], value: Option<&Value>) -> bool {
+        match field_type {
+            _ if path.is_empty() => self.matches_value(field_type, value) != self.negated,
+            FieldType::Struct(fields) => self.matches_field(fields, path, value),
+            // An empty list never matches, even if the predicate is negated.
+            FieldType::List(fields) => value
                 .and_then(Value::as_array)
-                .is_some_and(|all| all.iter().any(|one| self.among(fields, path, Some(one)))),
-            Shape::Map(of) => match value.and_then(|value| value.get(&path[0])) {
-                Some(value) => self.holds(of, &path[1..], Some(value)),
+                .is_some_and(|items| items.iter().any(|item| self.matches_field(fields, path, Some(item)))),
+            FieldType::Map(value_type) => match value.and_then(|value| value.get(&path[0])) {
+                Some(value) => self.matches_path(value_type, &path[1..], Some(value)),
                 // As in Consul, every pattern matches an absent key.
-                None => match self.wanted {
-                    Wanted::Equal(_) | Wanted::Holds(_) => self.negated,
-                    Wanted::Empty => !self.negated,
-                    Wanted::Matches(_) => true,
+                None => match self.condition {
+                    Condition::Equal(_) | Condition::Contains(_) => self.negated,
+                    Condition::Empty => !self.negated,
+                    Condition::Matches(_) => true,
                 },
             },
-            Shape::Text | Shape::Whole | Shape::Bool | Shape::Texts => false,
+            FieldType::Text | FieldType::Integer | FieldType::Bool | FieldType::StringList => false,
         }
     }
 
-    fn is_met(&self, shape: &Shape, value: Option<&Value>) -> bool {
+    fn matches_value(&self, field_type: &FieldType, value: Option<&Value>) -> bool {
         let text = || value.and_then(Value::as_str).unwrap_or("");
-        match (&self.wanted, shape) {
-            (Wanted::Equal(wanted), Shape::Text) => wanted == text(),
-            (Wanted::Equal(wanted), Shape::Bool) => {
-                *wanted == value.and_then(Value::as_bool).unwrap_or(false)
+        match (&self.condition, field_type) {
+            (Condition::Equal(expected), FieldType::Text) => expected == text(),
+            (Condition::Equal(expected), FieldType::Bool) => {
+                *expected == value.and_then(Value::as_bool).unwrap_or(false)
             }
-            (Wanted::Equal(wanted), _) => *wanted == value.and_then(Value::as_i64).unwrap_or(0),
-            (Wanted::Holds(part), Shape::Text) => text().contains(&**part),
-            (Wanted::Holds(key), Shape::Map(_)) => value.is_some_and(|value| value.get(key).is_some()),
-            (Wanted::Holds(one), _) => {
-                value.and_then(Value::as_array).is_some_and(|all| all.iter().any(|value| value == one))
+            (Condition::Equal(expected), _) => *expected == value.and_then(Value::as_i64).unwrap_or(0),
+            (Condition::Contains(part), FieldType::Text) => text().contains(&**part),
+            (Condition::Contains(key), FieldType::Map(_)) => {
+                value.is_some_and(|value| value.get(key).is_some())
             }
-            (Wanted::Matches(pattern), _) => pattern.is_match(text()),
-            (Wanted::Empty, _) => match value {
-                Some(Value::Array(all)) => all.is_empty(),
-                Some(Value::Object(all)) => all.is_empty(),
+            (Condition::Contains(item), _) => {
+                value.and_then(Value::as_array).is_some_and(|items| items.iter().any(|value| value == item))
+            }
+            (Condition::Matches(pattern), _) => pattern.is_match(text()),
+            (Condition::Empty, _) => match value {
+                Some(Value::Array(items)) => items.is_empty(),
+                Some(Value::Object(items)) => items.is_empty(),
                 _ => true,
             },
         }
     }
 }
 
-fn shape_of(fields: &'static Fields, path: &[String]) -> Result<&'static Shape, String> {
-    let invalid = |upto: usize| format!("Selector {:?} is not valid", path[..upto].join("."));
-    let mut found: Option<&'static Shape> = None;
-    for (at, name) in path.iter().enumerate() {
-        let within = match found {
+fn type_at_path(fields: &'static Fields, path: &[String]) -> Result<&'static FieldType, String> {
+    let invalid = |len: usize| format!("Selector {:?} is not valid", path[..len].join("."));
+    let mut current: Option<&'static FieldType> = None;
+    for (index, name) in path.iter().enumerate() {
+        let nested_fields = match current {
             None => fields,
-            Some(Shape::Struct(fields) | Shape::List(fields)) => fields,
-            Some(Shape::Map(of)) => {
-                found = Some(of);
+            Some(FieldType::Struct(fields) | FieldType::List(fields)) => fields,
+            Some(FieldType::Map(value_type)) => {
+                current = Some(value_type);
                 continue;
             }
-            Some(_) => return Err(invalid(at + 1)),
+            Some(_) => return Err(invalid(index + 1)),
         };
-        found = within.iter().find(|(known, _)| known == name).map(|(_, shape)| shape);
-        if found.is_none() {
-            return Err(invalid(at + 1));
+        current =
+            nested_fields.iter().find(|(field_name, _)| field_name == name).map(|(_, field_type)| field_type);
+        if current.is_none() {
+            return Err(invalid(index + 1));
         }
     }
-    found.ok_or_else(|| invalid(0))
+    current.ok_or_else(|| invalid(0))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn truth(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),

@@ -1,19 +1,19 @@
-//! The parser of filters. `not` has the highest precedence, then `and`, then `or`.
+//! The parser for filter expressions. `not` has the highest precedence, then `and`, then `or`.
 
-/// The maximum nesting depth of parentheses and `not`. It protects the stack.
+/// The maximum nesting depth of parentheses and `not`. The limit prevents a stack overflow.
 const DEPTH_MAX: u32 = 100;
 
 #[derive(Debug)]
-pub enum Tree<T> {
-    Any(Vec<Tree<T>>),
-    All(Vec<Tree<T>>),
-    Not(Box<Tree<T>>),
+pub enum Expr<T> {
+    Or(Vec<Expr<T>>),
+    And(Vec<Expr<T>>),
+    Not(Box<Expr<T>>),
     Leaf(T),
 }
 
 /// A comparison before type checking.
 #[derive(Debug, PartialEq)]
-pub struct Match {
+pub struct Comparison {
     pub path: Vec<String>,
     pub operator: Operator,
     pub negated: bool,
@@ -45,39 +45,40 @@ impl Operator {
     }
 }
 
-impl<T> Tree<T> {
-    pub fn try_map<U, E>(self, with: &mut impl FnMut(T) -> Result<U, E>) -> Result<Tree<U>, E> {
-        let mut each =
-            |all: Vec<Tree<T>>| all.into_iter().map(|one| one.try_map(with)).collect::<Result<Vec<_>, E>>();
+impl<T> Expr<T> {
+    pub fn try_map<U, E>(self, map_leaf: &mut impl FnMut(T) -> Result<U, E>) -> Result<Expr<U>, E> {
+        let mut map_all = |operands: Vec<Expr<T>>| {
+            operands.into_iter().map(|operand| operand.try_map(map_leaf)).collect::<Result<Vec<_>, E>>()
+        };
         Ok(match self {
-            Tree::Any(all) => Tree::Any(each(all)?),
-            Tree::All(all) => Tree::All(each(all)?),
-            Tree::Not(one) => Tree::Not(Box::new(one.try_map(with)?)),
-            Tree::Leaf(one) => Tree::Leaf(with(one)?),
+            Expr::Or(operands) => Expr::Or(map_all(operands)?),
+            Expr::And(operands) => Expr::And(map_all(operands)?),
+            Expr::Not(operand) => Expr::Not(Box::new(operand.try_map(map_leaf)?)),
+            Expr::Leaf(operand) => Expr::Leaf(map_leaf(operand)?),
         })
     }
 
-    pub fn fits(&self, leaf: &impl Fn(&T) -> bool) -> bool {
+    pub fn evaluate(&self, test_leaf: &impl Fn(&T) -> bool) -> bool {
         match self {
-            Tree::Any(all) => all.iter().any(|one| one.fits(leaf)),
-            Tree::All(all) => all.iter().all(|one| one.fits(leaf)),
-            Tree::Not(one) => !one.fits(leaf),
-            Tree::Leaf(one) => leaf(one),
+            Expr::Or(operands) => operands.iter().any(|operand| operand.evaluate(test_leaf)),
+            Expr::And(operands) => operands.iter().all(|operand| operand.evaluate(test_leaf)),
+            Expr::Not(operand) => !operand.evaluate(test_leaf),
+            Expr::Leaf(operand) => test_leaf(operand),
         }
     }
 }
 
-pub fn parse(text: &str) -> Result<Tree<Match>, String> {
-    let mut parser = Parser { text, at: 0 };
-    parser.space();
-    let tree = parser.any(DEPTH_MAX)?;
-    parser.space();
-    if parser.at < text.len() { parser.wants("\"and\", \"or\" or the end") } else { Ok(tree) }
+pub fn parse(text: &str) -> Result<Expr<Comparison>, String> {
+    let mut parser = Parser { text, position: 0 };
+    parser.skip_whitespace();
+    let expr = parser.parse_or(DEPTH_MAX)?;
+    parser.skip_whitespace();
+    if parser.position < text.len() { parser.syntax_error("\"and\", \"or\" or the end") } else { Ok(expr) }
 }
 
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    position: usize,
 }
 
 /// One side of a comparison.
@@ -89,150 +90,155 @@ enum Operand {
 
 impl<'a> Parser<'a> {
     fn rest(&self) -> &'a str {
-        &self.text[self.at..]
+        &self.text[self.position..]
     }
 
-    fn wants<T>(&self, what: &str) -> Result<T, String> {
-        let before = &self.text[..self.at];
-        let line = before.matches('\n').count() + 1;
-        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        Err(format!("{line}:{column} ({}): no match found, expected: {what}", self.at))
+    fn syntax_error<T>(&self, expected: &str) -> Result<T, String> {
+        let consumed = &self.text[..self.position];
+        let line = consumed.matches('\n').count() + 1;
+        let column = consumed.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        Err(format!("{line}:{column} ({}): no match found, expected: {expected}", self.position))
     }
 
     /// Skips whitespace. Returns false if there was none.
-    fn space(&mut self) -> bool {
+    fn skip_whitespace(&mut self) -> bool {
         let rest = self.rest().trim_start_matches([' ', '\t', '\r', '\n']);
-        let from = std::mem::replace(&mut self.at, self.text.len() - rest.len());
-        self.at > from
+        let start = std::mem::replace(&mut self.position, self.text.len() - rest.len());
+        self.position > start
     }
 
-    fn take(&mut self, what: &str) -> bool {
-        let found = self.rest().starts_with(what);
-        self.at += if found { what.len() } else { 0 };
-        found
+    fn consume(&mut self, token: &str) -> bool {
+        let is_match = self.rest().starts_with(token);
+        self.position += if is_match { token.len() } else { 0 };
+        is_match
     }
 
-    /// Consumes these words, each surrounded by whitespace. Consumes nothing on a mismatch.
-    fn words(&mut self, words: &[&str]) -> bool {
-        let from = self.at;
-        let found = words.iter().all(|word| self.space() && self.take(word)) && self.space();
-        if !found {
-            self.at = from;
+    /// Consumes `words` in order, each surrounded by whitespace. Consumes nothing on a mismatch.
+    fn consume_keywords(&mut self, words: &[&str]) -> bool {
+        let start = self.position;
+        let is_match =
+            words.iter().all(|word| self.skip_whitespace() && self.consume(word)) && self.skip_whitespace();
+        if !is_match {
+            self.position = start;
         }
-        found
+        is_match
     }
 
-    fn any(&mut self, depth: u32) -> Result<Tree<Match>, String> {
-        let mut all = vec![self.all(depth)?];
-        while self.words(&["or"]) {
-            all.push(self.all(depth)?);
+    fn parse_or(&mut self, depth: u32) -> Result<Expr<Comparison>, String> {
+        let mut operands = vec![self.parse_and(depth)?];
+        while self.consume_keywords(&["or"]) {
+            operands.push(self.parse_and(depth)?);
         }
-        Ok(if all.len() == 1 { all.remove(0) } else { Tree::Any(all) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::Or(operands) })
     }
 
-    fn all(&mut self, depth: u32) -> Result<Tree<Match>, String> {
-        let mut all = vec![self.one(depth)?];
-        while self.words(&["and"]) {
-            all.push(self.one(depth)?);
+    fn parse_and(&mut self, depth: u32) -> Result<Expr<Comparison>, String> {
+        let mut operands = vec![self.parse_unary(depth)?];
+        while self.consume_keywords(&["and"]) {
+            operands.push(self.parse_unary(depth)?);
         }
-        Ok(if all.len() == 1 { all.remove(0) } else { Tree::All(all) })
+        Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::And(operands) })
     }
 
-    fn one(&mut self, depth: u32) -> Result<Tree<Match>, String> {
+    fn parse_unary(&mut self, depth: u32) -> Result<Expr<Comparison>, String> {
         if depth == 0 {
-            return self.wants("less nesting");
+            return self.syntax_error("less nesting");
         }
-        let from = self.at;
-        if self.take("not") && self.space() {
-            return Ok(Tree::Not(Box::new(self.one(depth - 1)?)));
+        let start = self.position;
+        if self.consume("not") && self.skip_whitespace() {
+            return Ok(Expr::Not(Box::new(self.parse_unary(depth - 1)?)));
         }
-        self.at = from;
-        if !self.take("(") {
-            return self.comparison().map(Tree::Leaf);
+        self.position = start;
+        if !self.consume("(") {
+            return self.parse_comparison().map(Expr::Leaf);
         }
-        self.space();
-        let tree = self.any(depth - 1)?;
-        self.space();
-        if self.take(")") { Ok(tree) } else { self.wants("\")\"") }
+        self.skip_whitespace();
+        let expr = self.parse_or(depth - 1)?;
+        self.skip_whitespace();
+        if self.consume(")") { Ok(expr) } else { self.syntax_error("\")\"") }
     }
 
-    fn comparison(&mut self) -> Result<Match, String> {
-        let left = self.operand()?;
-        let negated = self.words(&["not", "in"]);
-        if negated || self.words(&["in"]) {
-            return match self.operand()? {
+    fn parse_comparison(&mut self) -> Result<Comparison, String> {
+        let left = self.parse_operand()?;
+        let negated = self.consume_keywords(&["not", "in"]);
+        if negated || self.consume_keywords(&["in"]) {
+            return match self.parse_operand()? {
                 Operand::Path(path) => {
-                    Ok(Match { path, operator: Operator::In, negated, value: left.value() })
+                    Ok(Comparison { path, operator: Operator::In, negated, value: left.into_value() })
                 }
                 Operand::Value(_) => Err("Invalid selector".into()),
             };
         }
-        let Operand::Path(path) = left else { return self.wants("\"in\" or \"not in\"") };
-        let (operator, negated) = self.operator()?;
-        let value = if operator == Operator::Empty { String::new() } else { self.operand()?.value() };
-        Ok(Match { path, operator, negated, value })
+        let Operand::Path(path) = left else { return self.syntax_error("\"in\" or \"not in\"") };
+        let (operator, negated) = self.parse_operator()?;
+        let value =
+            if operator == Operator::Empty { String::new() } else { self.parse_operand()?.into_value() };
+        Ok(Comparison { path, operator, negated, value })
     }
 
-    /// Parses the operator after a selector, and whether it is negated.
-    fn operator(&mut self) -> Result<(Operator, bool), String> {
-        let from = self.at;
-        self.space();
-        for (sign, negated) in [("==", false), ("!=", true)] {
-            if self.take(sign) {
-                self.space();
+    /// Parses the operator after a selector. Returns the operator and whether it is negated.
+    fn parse_operator(&mut self) -> Result<(Operator, bool), String> {
+        let start = self.position;
+        self.skip_whitespace();
+        for (symbol, negated) in [("==", false), ("!=", true)] {
+            if self.consume(symbol) {
+                self.skip_whitespace();
                 return Ok((Operator::Equal, negated));
             }
         }
-        self.at = from;
+        self.position = start;
         for (words, operator, negated) in [
             (&["contains"][..], Operator::In, false),
             (&["not", "contains"], Operator::In, true),
             (&["matches"], Operator::Matches, false),
             (&["not", "matches"], Operator::Matches, true),
         ] {
-            if self.words(words) {
+            if self.consume_keywords(words) {
                 return Ok((operator, negated));
             }
         }
         for (word, negated) in [("empty", false), ("not", true)] {
-            if self.words(&["is"]) && self.take(word) && (!negated || self.space() && self.take("empty")) {
+            if self.consume_keywords(&["is"])
+                && self.consume(word)
+                && (!negated || self.skip_whitespace() && self.consume("empty"))
+            {
                 return Ok((Operator::Empty, negated));
             }
-            self.at = from;
+            self.position = start;
         }
-        self.wants("an operator: ==, !=, in, contains, matches, is empty")
+        self.syntax_error("an operator: ==, !=, in, contains, matches, is empty")
     }
 
-    fn operand(&mut self) -> Result<Operand, String> {
+    fn parse_operand(&mut self) -> Result<Operand, String> {
         match self.rest().bytes().next() {
-            Some(b'a'..=b'z' | b'A'..=b'Z') => self.path().map(Operand::Path),
-            Some(b'-' | b'0'..=b'9') => self.number().map(Operand::Value),
-            Some(b'"' | b'`') => self.quoted().map(Operand::Value),
-            _ => self.wants("a selector or a value"),
+            Some(b'a'..=b'z' | b'A'..=b'Z') => self.parse_path().map(Operand::Path),
+            Some(b'-' | b'0'..=b'9') => self.parse_number().map(Operand::Value),
+            Some(b'"' | b'`') => self.parse_string().map(Operand::Value),
+            _ => self.syntax_error("a selector or a value"),
         }
     }
 
-    fn identifier(&mut self) -> Result<String, String> {
+    fn parse_identifier(&mut self) -> Result<String, String> {
         let rest = self.rest();
         if !rest.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            return self.wants("a name");
+            return self.syntax_error("a name");
         }
         let end =
             rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '/')).unwrap_or(rest.len());
-        self.at += end;
+        self.position += end;
         Ok(rest[..end].into())
     }
 
-    fn path(&mut self) -> Result<Vec<String>, String> {
-        let mut path = vec![self.identifier()?];
+    fn parse_path(&mut self) -> Result<Vec<String>, String> {
+        let mut path = vec![self.parse_identifier()?];
         loop {
-            if self.take(".") {
-                path.push(self.identifier()?);
-            } else if self.take("[") {
-                self.space();
-                path.push(self.quoted()?);
-                self.space();
-                if !self.take("]") {
+            if self.consume(".") {
+                path.push(self.parse_identifier()?);
+            } else if self.consume("[") {
+                self.skip_whitespace();
+                path.push(self.parse_string()?);
+                self.skip_whitespace();
+                if !self.consume("]") {
                     return Err("Unclosed index expression".into());
                 }
             } else {
@@ -241,37 +247,37 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn number(&mut self) -> Result<String, String> {
+    fn parse_number(&mut self) -> Result<String, String> {
         let rest = self.rest();
         let end = rest.find([' ', '\t', '\r', '\n', ')']).unwrap_or(rest.len());
         let digits = rest[..end].strip_prefix('-').unwrap_or(&rest[..end]);
-        let (whole, part) = digits.split_once('.').unwrap_or((digits, "0"));
+        let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if !is_number(whole) || !is_number(part) || whole.len() > 1 && whole.starts_with('0') {
+        if !is_number(integer) || !is_number(fraction) || integer.len() > 1 && integer.starts_with('0') {
             return Err("Invalid number literal".into());
         }
-        self.at += end;
+        self.position += end;
         Ok(rest[..end].into())
     }
 
     /// Parses a string: raw in backquotes, or with escapes in double quotes.
-    fn quoted(&mut self) -> Result<String, String> {
+    fn parse_string(&mut self) -> Result<String, String> {
         let rest = self.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '`')) else {
             return Err("Invalid index".into());
         };
         let Some(end) = rest[1..].find(quote) else { return Err("Unterminated string literal".into()) };
-        let whole = &rest[..end + 2];
-        self.at += whole.len();
+        let literal = &rest[..end + 2];
+        self.position += literal.len();
         if quote == '`' {
-            return Ok(whole[1..=end].into());
+            return Ok(literal[1..=end].into());
         }
-        serde_json::from_str(whole).or_else(|_| self.wants("a text with valid escapes"))
+        serde_json::from_str(literal).or_else(|_| self.syntax_error("a text with valid escapes"))
     }
 }
 
 impl Operand {
-    fn value(self) -> String {
+    fn into_value(self) -> String {
         match self {
             Operand::Path(path) => path.join("."),
             Operand::Value(value) => value,

@@ -2,16 +2,19 @@ use serde_json::json;
 
 use super::*;
 
-static ADDRESS: &Fields = &[("Address", Shape::Text), ("Port", Shape::Whole)];
+static ADDRESS: &Fields = &[("Address", FieldType::Text), ("Port", FieldType::Integer)];
 static ROW: &Fields = &[
-    ("Node", Shape::Text),
-    ("Port", Shape::Whole),
-    ("Tags", Shape::Texts),
-    ("Meta", Shape::Map(&Shape::Text)),
-    ("TaggedAddresses", Shape::Map(&Shape::Struct(ADDRESS))),
+    ("Node", FieldType::Text),
+    ("Port", FieldType::Integer),
+    ("Tags", FieldType::StringList),
+    ("Meta", FieldType::Map(&FieldType::Text)),
+    ("TaggedAddresses", FieldType::Map(&FieldType::Struct(ADDRESS))),
     (
         "Checks",
-        Shape::List(&[("Status", Shape::Text), ("Definition", Shape::Struct(&[("TLS", Shape::Bool)]))]),
+        FieldType::List(&[
+            ("Status", FieldType::Text),
+            ("Definition", FieldType::Struct(&[("TLS", FieldType::Bool)])),
+        ]),
     ),
 ];
 
@@ -22,7 +25,7 @@ fn filters_match_rows_as_in_consul() {
         "TaggedAddresses": {"lan": {"Address": "10.0.0.1", "Port": 8080}},
         "Checks": [{"Status": "passing"}, {"Status": "critical", "Definition": {"TLS": true}}],
     });
-    for (text, fits) in [
+    for (text, expected) in [
         (r#"Node == "db-1""#, true),
         ("Node==db", false),
         (r#"Node != "db-1" or Port==80"#, true),
@@ -48,22 +51,22 @@ fn filters_match_rows_as_in_consul() {
         ("Node matches `^db-[0-9]+$`", true),
         ("b in Node", true),
     ] {
-        let filter = Filter::new(text, ROW).unwrap_or_else(|why| panic!("{text}: {why}"));
-        assert_eq!(filter.fits(&row), fits, "{text}");
+        let filter = Filter::new(text, ROW).unwrap_or_else(|error| panic!("{text}: {error}"));
+        assert_eq!(filter.matches(&row), expected, "{text}");
     }
-    let bare = json!({});
-    for (text, fits) in [
+    let empty_row = json!({});
+    for (text, expected) in [
         ("Checks.Status != critical", false),
         ("Checks is empty and Tags is empty and Meta is empty", true),
         (r#"Node == "" and Port == 0"#, true),
     ] {
-        assert_eq!(Filter::new(text, ROW).unwrap().fits(&bare), fits, "{text}");
+        assert_eq!(Filter::new(text, ROW).unwrap().matches(&empty_row), expected, "{text}");
     }
 }
 
 #[test]
-fn malformed_filters_are_refused_with_a_reason() {
-    for (text, why) in [
+fn malformed_filters_are_rejected_with_a_reason() {
+    for (text, expected) in [
         ("Nobody == 3", "Selector \"Nobody\" is not valid"),
         ("Node.Name == 3", "Selector \"Node.Name\" is not valid"),
         ("Port == many", "Failed to coerce value \"many\" for selector \"Port\""),
@@ -80,21 +83,21 @@ fn malformed_filters_are_refused_with_a_reason() {
         ("(Node == x", "expected: \")\""),
         ("Meta[\"x\" == 3", "Unclosed index expression"),
     ] {
-        let found = Filter::new(text, ROW).expect_err(text);
-        assert!(found.starts_with("Failed to create boolean expression evaluator: "), "{found}");
-        assert!(found.contains(why), "{text}: {found}");
+        let error = Filter::new(text, ROW).expect_err(text);
+        assert!(error.starts_with("Failed to create boolean expression evaluator: "), "{error}");
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
 fn nesting_and_length_are_limited() {
-    for deep in ["(", "not "] {
-        assert!(Filter::new(&(deep.repeat(100_000) + "Port == 80"), ROW).is_err());
+    for opener in ["(", "not "] {
+        assert!(Filter::new(&(opener.repeat(100_000) + "Port == 80"), ROW).is_err());
     }
     let patterns = |count| vec!["Node matches `a`"; count].join(" or ");
     assert!(Filter::new(&patterns(PATTERNS_MAX), ROW).is_ok());
     assert!(Filter::new(&patterns(PATTERNS_MAX + 1), ROW).unwrap_err().ends_with("16 regular expressions"));
-    let long = vec!["Port == 80"; TERMS_MAX].join(" and ");
-    assert!(Filter::new(&long, ROW).unwrap().fits(&json!({"Port": 80})));
-    assert!(Filter::new(&(long + " and Port == 80"), ROW).is_err());
+    let long_filter = vec!["Port == 80"; TERMS_MAX].join(" and ");
+    assert!(Filter::new(&long_filter, ROW).unwrap().matches(&json!({"Port": 80})));
+    assert!(Filter::new(&(long_filter + " and Port == 80"), ROW).is_err());
 }

@@ -8,62 +8,62 @@ use std::iter::Peekable;
 use std::str::Chars;
 
 /// The maximum number of large classes in a pattern. Each takes about 0.1 ms to compile.
-const WIDE_MAX: usize = 16;
+const LARGE_CLASSES_MAX: usize = 16;
 
-const TOO_WIDE: &str = "the pattern has too many Unicode classes";
-const TOO_WIDE_TO_FOLD: &str =
+const TOO_MANY_CLASSES: &str = "the pattern has too many Unicode classes";
+const CANNOT_FOLD_CASE: &str =
     "with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p";
 
-struct Reader<'a> {
+struct Translator<'a> {
     rest: Peekable<Chars<'a>>,
     out: String,
     in_class: bool,
-    /// The number of large classes so far.
-    wide: usize,
-    /// All flags that are set or unset anywhere.
+    /// The number of Unicode or negated classes so far, which can cover many characters.
+    large_classes: usize,
+    /// All flags that the pattern sets or clears.
     flags: String,
 }
 
-/// Translates a pattern, or explains why it is not supported.
-pub fn read(text: &str) -> Result<String, String> {
+/// Translates a pattern. Returns an error text if the pattern is not supported.
+pub fn translate(text: &str) -> Result<String, String> {
     let (rest, out) = (text.chars().peekable(), String::with_capacity(text.len()));
-    let mut reader = Reader { rest, out, in_class: false, wide: 0, flags: String::new() };
-    while let Some(letter) = reader.rest.next() {
-        reader.take(letter);
+    let mut translator = Translator { rest, out, in_class: false, large_classes: 0, flags: String::new() };
+    while let Some(ch) = translator.rest.next() {
+        translator.translate_char(ch);
     }
-    if let Some(unknown) = reader.flags.chars().find(|flag| !"imsU-".contains(*flag)) {
-        return Err(format!("unknown flag {unknown:?}"));
+    if let Some(unknown_flag) = translator.flags.chars().find(|flag| !"imsU-".contains(*flag)) {
+        return Err(format!("unknown flag {unknown_flag:?}"));
     }
     // Case folding visits every character of a class, which takes up to 20 ms for a large one.
-    match reader.flags.contains('i') {
-        true if reader.wide > 0 => Err(TOO_WIDE_TO_FOLD.into()),
-        false if reader.wide > WIDE_MAX => Err(TOO_WIDE.into()),
-        _ => Ok(reader.out),
+    match translator.flags.contains('i') {
+        true if translator.large_classes > 0 => Err(CANNOT_FOLD_CASE.into()),
+        false if translator.large_classes > LARGE_CLASSES_MAX => Err(TOO_MANY_CLASSES.into()),
+        _ => Ok(translator.out),
     }
 }
 
-impl Reader<'_> {
-    fn take(&mut self, letter: char) {
-        match letter {
-            '\\' => self.take_escaped(),
-            '[' if self.in_class && self.is_at_named() => self.take_named(),
-            '[' | '&' | '~' if self.in_class => self.out.extend(['\\', letter]),
+impl Translator<'_> {
+    fn translate_char(&mut self, ch: char) {
+        match ch {
+            '\\' => self.translate_escape(),
+            '[' if self.in_class && self.is_at_posix_class() => self.copy_posix_class(),
+            '[' | '&' | '~' if self.in_class => self.out.extend(['\\', ch]),
             '[' => self.begin_class(),
-            '(' if !self.in_class => self.take_flags(),
+            '(' if !self.in_class => self.record_flags(),
             _ => {
-                self.wide += usize::from(self.in_class && !letter.is_ascii());
-                self.in_class &= letter != ']';
-                self.out.push(letter);
+                self.large_classes += usize::from(self.in_class && !ch.is_ascii());
+                self.in_class &= ch != ']';
+                self.out.push(ch);
             }
         }
     }
 
     /// Records the flags after `(?`, unless this is a named group.
-    fn take_flags(&mut self) {
+    fn record_flags(&mut self) {
         self.out.push('(');
-        let mut ahead = self.rest.clone();
-        if ahead.next() == Some('?') {
-            let flags: String = ahead.take(8).take_while(|letter| !matches!(letter, ':' | ')')).collect();
+        let mut lookahead = self.rest.clone();
+        if lookahead.next() == Some('?') {
+            let flags: String = lookahead.take(8).take_while(|ch| !matches!(ch, ':' | ')')).collect();
             self.flags.extend(Some(flags).filter(|flags| !flags.contains('<')));
         }
     }
@@ -78,41 +78,41 @@ impl Reader<'_> {
     }
 
     /// Whether the rest of a POSIX class follows. The `regex` crate would read any other text as a nested class.
-    fn is_at_named(&self) -> bool {
-        let ahead: String = self.rest.clone().take(":^xdigit:]".len()).collect();
-        let name = ahead.strip_prefix(':').and_then(|rest| rest.split_once(":]"));
+    fn is_at_posix_class(&self) -> bool {
+        let lookahead: String = self.rest.clone().take(":^xdigit:]".len()).collect();
+        let name = lookahead.strip_prefix(':').and_then(|rest| rest.split_once(":]"));
         name.is_some_and(|(name, _)| {
             name.trim_start_matches('^').bytes().all(|byte| byte.is_ascii_lowercase())
         })
     }
 
     /// Copies a POSIX class such as `[:alpha:]`.
-    fn take_named(&mut self) {
+    fn copy_posix_class(&mut self) {
         self.out.push('[');
-        for letter in self.rest.by_ref() {
-            self.wide += usize::from(letter == '^');
-            self.out.push(letter);
-            if letter == ']' {
+        for ch in self.rest.by_ref() {
+            self.large_classes += usize::from(ch == '^');
+            self.out.push(ch);
+            if ch == ']' {
                 return;
             }
         }
     }
 
-    fn take_escaped(&mut self) {
-        let Some(letter) = self.rest.next() else { return self.out.push('\\') };
-        self.wide += usize::from(match letter {
+    fn translate_escape(&mut self) {
+        let Some(ch) = self.rest.next() else { return self.out.push('\\') };
+        self.large_classes += usize::from(match ch {
             'p' | 'P' => true,
             'D' | 'W' | 'S' | 'x' | 'u' | 'U' => self.in_class,
-            _ => !letter.is_ascii(),
+            _ => !ch.is_ascii(),
         });
-        match letter {
+        match ch {
             'd' => self.out.push_str("[0-9]"),
             'D' => self.out.push_str("[^0-9]"),
             'w' => self.out.push_str("[0-9A-Za-z_]"),
             'W' => self.out.push_str("[^0-9A-Za-z_]"),
             's' => self.out.push_str(r"[\t\n\f\r ]"),
             'S' => self.out.push_str(r"[^\t\n\f\r ]"),
-            letter => self.out.extend(['\\', letter]),
+            ch => self.out.extend(['\\', ch]),
         }
     }
 }
@@ -123,8 +123,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_in_go() {
-        for (pattern, text, fits) in [
+    fn patterns_match_as_in_go() {
+        for (pattern, text, expected) in [
             (r"^\w+$", "a_1", true),
             (r"^\w+$", "ä", false),
             (r"^[\w-]+$", "a-1", true),
@@ -143,21 +143,21 @@ mod tests {
             ("^münchen$", "münchen", true),
             (r"^\p{Greek}$", "α", true),
         ] {
-            assert_eq!(compile(pattern).unwrap().is_match(text), fits, "{pattern} on {text}");
+            assert_eq!(compile(pattern).unwrap().is_match(text), expected, "{pattern} on {text}");
         }
         assert!(compile("a\\").is_err() && compile("[a").is_err() && compile("[[:x").is_err());
     }
 
     /// Regression: 500 copies of the first class took three seconds to compile.
     #[test]
-    fn classes_that_take_long_to_fold_are_refused() {
-        assert_eq!(read("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");
+    fn classes_that_are_slow_to_case_fold_are_rejected() {
+        assert_eq!(translate("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");
         for text in
             [r"(?i)[\Wa]", "(?i)[ -\u{ffff}]", r"(?i)[\x{0}-\x{ffff}]", "(?i:[[:^alpha:]a])", r"(?s-i)\pL"]
         {
-            assert_eq!(read(text).unwrap_err(), TOO_WIDE_TO_FOLD, "{text}");
+            assert_eq!(translate(text).unwrap_err(), CANNOT_FOLD_CASE, "{text}");
         }
-        assert_eq!(read(&r"\pL".repeat(WIDE_MAX + 1)).unwrap_err(), TOO_WIDE);
-        assert_eq!(read("(?x)#[\n[[^a]b]").unwrap_err(), "unknown flag 'x'");
+        assert_eq!(translate(&r"\pL".repeat(LARGE_CLASSES_MAX + 1)).unwrap_err(), TOO_MANY_CLASSES);
+        assert_eq!(translate("(?x)#[\n[[^a]b]").unwrap_err(), "unknown flag 'x'");
     }
 }

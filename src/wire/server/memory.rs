@@ -4,46 +4,49 @@ use super::{Server, Stream};
 
 /// Bytes held for requests and for responses.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Memory {
+pub struct MemoryUsage {
     pub input: usize,
     pub output: usize,
 }
 
 #[derive(Default)]
-pub(super) struct Meter {
-    /// The sum over all streams that are measured.
-    sum: Memory,
-    /// The ids of the other streams.
-    pub changed: Vec<u32>,
+pub(super) struct MemoryMeter {
+    /// The total usage of all streams whose measurement is current.
+    total: MemoryUsage,
+    /// The ids of the streams that need a new measurement.
+    pub dirty_streams: Vec<u32>,
 }
 
-impl Meter {
+impl MemoryMeter {
     /// Discards the measurement of a stream that may change.
-    pub fn touch<C>(&mut self, stream: &mut Stream<C>) {
-        if let Some(memory) = stream.measured.take() {
-            self.sum.input -= memory.input;
-            self.sum.output -= memory.output;
-            self.changed.push(stream.id);
+    pub fn invalidate<C>(&mut self, stream: &mut Stream<C>) {
+        if let Some(usage) = stream.measured_usage.take() {
+            self.total.input -= usage.input;
+            self.total.output -= usage.output;
+            self.dirty_streams.push(stream.id);
         }
     }
 }
 
 impl<C> Server<C> {
-    /// The memory of this connection. `of` measures the caller's state for one stream. Call this regularly, because the list of
-    /// changed streams grows until then.
-    pub fn memory(&mut self, of: impl Fn(u32, &C) -> Memory) -> Memory {
-        while let Some(id) = self.meter.changed.pop() {
-            let Some(at) = self.at(id) else { continue };
-            let stream = &mut self.streams[at];
-            let Some(call) = stream.call.as_ref().filter(|_| stream.measured.is_none()) else { continue };
-            let mut memory = of(id, call);
-            memory.output += stream.content.capacity() + stream.last.as_ref().map_or(0, Vec::capacity);
-            stream.measured = Some(memory);
-            self.meter.sum.input += memory.input;
-            self.meter.sum.output += memory.output;
+    /// Returns the memory usage of this connection. `measure_call` measures the caller's state for one stream. Call this
+    /// regularly, because only this method drains the list of dirty streams.
+    pub fn memory_usage(&mut self, measure_call: impl Fn(u32, &C) -> MemoryUsage) -> MemoryUsage {
+        while let Some(id) = self.meter.dirty_streams.pop() {
+            let Some(index) = self.stream_index(id) else { continue };
+            let stream = &mut self.streams[index];
+            let Some(call) = stream.call.as_ref().filter(|_| stream.measured_usage.is_none()) else {
+                continue;
+            };
+            let mut usage = measure_call(id, call);
+            usage.output += stream.output.capacity() + stream.trailers.as_ref().map_or(0, Vec::capacity);
+            stream.measured_usage = Some(usage);
+            self.meter.total.input += usage.input;
+            self.meter.total.output += usage.output;
         }
-        let headers = self.decoder.memory() + self.block.as_ref().map_or(0, |block| block.bytes.capacity());
-        let input = self.meter.sum.input + headers + self.streams.capacity() * size_of::<Stream<C>>();
-        Memory { input, ..self.meter.sum }
+        let header_bytes = self.decoder.memory_bytes()
+            + self.header_block.as_ref().map_or(0, |block| block.bytes.capacity());
+        let input = self.meter.total.input + header_bytes + self.streams.capacity() * size_of::<Stream<C>>();
+        MemoryUsage { input, ..self.meter.total }
     }
 }

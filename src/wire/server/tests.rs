@@ -4,70 +4,74 @@ use crate::hpack;
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Path(String);
 
-impl Head for Path {
-    fn take(&mut self, name: &[u8], value: &[u8]) {
+impl HeaderSink for Path {
+    fn on_header(&mut self, name: &[u8], value: &[u8]) {
         if name == b":path" {
             self.0 = String::from_utf8(value.to_vec()).unwrap();
         }
     }
 }
 
-fn headers(stream: u32, path: &str, flags: u8) -> Vec<u8> {
+fn headers_frame(stream: u32, path: &str, flags: u8) -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
-    hpack::put(&mut block, (4, b""), path.as_bytes());
+    hpack::put_header(&mut block, (4, b""), path.as_bytes());
     let mut out = Vec::new();
-    put_head(&mut out, block.len(), frame::HEADERS, flags, stream);
+    put_frame_header(&mut out, block.len(), frame::HEADERS, flags, stream);
     out.extend(block);
     out
 }
 
-fn data(stream: u32, bytes: &[u8], flags: u8) -> Vec<u8> {
+fn data_frame(stream: u32, bytes: &[u8], flags: u8) -> Vec<u8> {
     let mut out = Vec::new();
-    put_head(&mut out, bytes.len(), frame::DATA, flags, stream);
+    put_frame_header(&mut out, bytes.len(), frame::DATA, flags, stream);
     out.extend_from_slice(bytes);
     out
 }
 
-/// Feeds `input` to the server and describes the events, except the final `Need`.
-fn hear(server: &mut Server<u8>, mut input: &[u8], out: &mut Vec<u8>) -> Result<Vec<String>, Fault> {
-    let mut said = Vec::new();
+/// Feeds `input` to the server and describes the events, except the final `Incomplete`.
+fn receive(
+    server: &mut Server<u8>,
+    mut input: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Vec<String>, ConnectionError> {
+    let mut events = Vec::new();
     loop {
-        match server.next::<Path>(&mut input, out)? {
-            Event::Need(_) => return Ok(said),
-            Event::Request { stream, head, end } => {
-                server.open(stream, end, 0);
-                said.push(format!("request {stream} {} {end}", head.0));
+        match server.next_event::<Path>(&mut input, out)? {
+            Event::Incomplete(_) => return Ok(events),
+            Event::Request { stream, headers, end_stream } => {
+                server.open(stream, end_stream, 0);
+                events.push(format!("request {stream} {} {end_stream}", headers.0));
             }
-            Event::Content { stream, bytes, end } => {
-                said.push(format!("content {stream} {} {end}", bytes.len()));
+            Event::Data { stream, bytes, end_stream } => {
+                events.push(format!("content {stream} {} {end_stream}", bytes.len()));
             }
             Event::Reset { stream } => {
                 server.close(stream);
-                said.push(format!("reset {stream}"));
+                events.push(format!("reset {stream}"));
             }
-            Event::Window => said.push("window".into()),
-            Event::Refused => said.push("refused".into()),
+            Event::WindowUpdate => events.push("window".into()),
+            Event::StreamRefused => events.push("refused".into()),
         }
     }
 }
 
-/// Frames of the output as (kind, flags, stream, length).
-fn frames(out: &[u8]) -> Vec<(u8, u8, u32, usize)> {
-    let (mut rest, mut all) = (out, Vec::new());
-    while let Some(one) = take_frame(rest).unwrap() {
-        all.push((one.kind, one.flags, one.stream, one.body.len()));
-        rest = &rest[frame::HEAD + one.body.len()..];
+/// Parses the output into one (kind, flags, stream, length) tuple per frame.
+fn parse_frames(out: &[u8]) -> Vec<(u8, u8, u32, usize)> {
+    let (mut rest, mut frames) = (out, Vec::new());
+    while let Some(frame) = parse_frame(rest).unwrap() {
+        frames.push((frame.kind, frame.flags, frame.stream, frame.body.len()));
+        rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
     }
     assert!(rest.is_empty());
-    all
+    frames
 }
 
-fn greeted() -> (Server<u8>, Vec<u8>) {
+fn connected_server() -> (Server<u8>, Vec<u8>) {
     let (mut server, mut out) = (Server::default(), Vec::new());
     let mut input = PREFACE.to_vec();
     put_settings(&mut input, &[]);
-    assert_eq!(hear(&mut server, &input, &mut out).unwrap(), ["window"]);
-    let kinds: Vec<u8> = frames(&out).iter().map(|one| one.0).collect();
+    assert_eq!(receive(&mut server, &input, &mut out).unwrap(), ["window"]);
+    let kinds: Vec<u8> = parse_frames(&out).iter().map(|frame| frame.0).collect();
     assert_eq!(kinds, [frame::SETTINGS, frame::WINDOW_UPDATE, frame::SETTINGS]);
     out.clear();
     (server, out)
@@ -77,182 +81,188 @@ fn greeted() -> (Server<u8>, Vec<u8>) {
 fn a_call_is_received_and_answered_however_it_is_split() {
     let mut input = PREFACE.to_vec();
     put_settings(&mut input, &[(setting::INITIAL_WINDOW_SIZE, 70_000)]);
-    input.extend(headers(1, "/a", frame::END_HEADERS));
-    input.extend(data(1, b"hello", frame::END_STREAM));
-    put_head(&mut input, 8, frame::PING, 0, 0);
+    input.extend(headers_frame(1, "/a", frame::END_HEADERS));
+    input.extend(data_frame(1, b"hello", frame::END_STREAM));
+    put_frame_header(&mut input, 8, frame::PING, 0, 0);
     input.extend(b"12345678");
-    for piece in [1, 7, 1000] {
-        let (mut server, mut out, mut kept, mut said) =
+    for piece_len in [1, 7, 1000] {
+        let (mut server, mut out, mut buffered, mut events) =
             (Server::default(), Vec::new(), Vec::new(), Vec::new());
-        for bytes in input.chunks(piece) {
-            kept.extend_from_slice(bytes);
-            let mut rest = &kept[..];
+        for bytes in input.chunks(piece_len) {
+            buffered.extend_from_slice(bytes);
+            let mut rest = &buffered[..];
             loop {
-                match server.next::<Path>(&mut rest, &mut out).unwrap() {
-                    Event::Need(need) => {
-                        assert!(need > rest.len());
+                match server.next_event::<Path>(&mut rest, &mut out).unwrap() {
+                    Event::Incomplete(needed) => {
+                        assert!(needed > rest.len());
                         break;
                     }
-                    Event::Request { stream, head, end } => {
-                        server.open(stream, end, 0);
-                        said.push(head.0);
+                    Event::Request { stream, headers, end_stream } => {
+                        server.open(stream, end_stream, 0);
+                        events.push(headers.0);
                     }
-                    Event::Content { bytes, end, .. } => said.push(format!("{} {end}", bytes.len())),
+                    Event::Data { bytes, end_stream, .. } => {
+                        events.push(format!("{} {end_stream}", bytes.len()))
+                    }
                     _ => {}
                 }
             }
-            let left = rest.to_vec();
-            kept = left;
+            let remaining = rest.to_vec();
+            buffered = remaining;
         }
-        assert_eq!(said, ["/a", "5 true"]);
-        assert!(frames(&out).contains(&(frame::PING, frame::ACK, 0, 8)), "a PING is answered at once");
+        assert_eq!(events, ["/a", "5 true"]);
+        assert!(parse_frames(&out).contains(&(frame::PING, frame::ACK, 0, 8)), "a PING is answered at once");
         out.clear();
-        server.begin(1, b"h", &mut out);
+        server.send_headers(1, b"h", &mut out);
         server.send(1, usize::MAX, &mut out, |out| out.extend_from_slice(b"world"));
         server.finish(1, b"t", &mut out);
-        let end = frame::END_HEADERS | frame::END_STREAM;
-        let wanted =
-            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, end, 1, 1)];
-        assert_eq!(frames(&out), wanted);
-        assert!(server.call(1).is_none(), "it is over");
+        let end_stream = frame::END_HEADERS | frame::END_STREAM;
+        let expected = [
+            (frame::HEADERS, frame::END_HEADERS, 1, 1),
+            (frame::DATA, 0, 1, 5),
+            (frame::HEADERS, end_stream, 1, 1),
+        ];
+        assert_eq!(parse_frames(&out), expected);
+        assert!(server.call_mut(1).is_none(), "it is over");
     }
 }
 
 #[test]
-fn content_waits_for_its_clients_windows_and_for_room() {
-    let (mut server, mut out) = greeted();
-    let open = [headers(1, "/a", 5), headers(3, "/b", 5)].concat();
-    hear(&mut server, &open, &mut out).unwrap();
+fn output_respects_send_windows_and_buffer_capacity() {
+    let (mut server, mut out) = connected_server();
+    let requests = [headers_frame(1, "/a", 5), headers_frame(3, "/b", 5)].concat();
+    receive(&mut server, &requests, &mut out).unwrap();
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 100_000, 7));
     server.finish(1, b"t", &mut out);
-    let sent: usize = frames(&out).iter().map(|one| one.3).sum();
-    assert_eq!((sent, server.unsent(), server.unsent_of(1)), (65_535, 34_465, 34_465));
-    assert!(frames(&out).iter().all(|one| one.3 <= frame::SIZE_MAX));
+    let sent: usize = parse_frames(&out).iter().map(|frame| frame.3).sum();
+    assert_eq!((sent, server.unsent_bytes(), server.stream_unsent_bytes(1)), (65_535, 34_465, 34_465));
+    assert!(parse_frames(&out).iter().all(|frame| frame.3 <= frame::SIZE_MAX));
     // The first stream has used up the connection's window, so the second waits too.
     out.clear();
     server.send(3, usize::MAX, &mut out, |out| out.extend_from_slice(b"short"));
-    assert_eq!((out.len(), server.unsent()), (0, 34_470));
-    let mut wider = Vec::new();
-    put_window_update(&mut wider, 0, 50_000);
-    assert_eq!(hear(&mut server, &wider, &mut out).unwrap(), ["window"]);
-    assert!(!server.pump(usize::MAX, &mut out));
-    assert_eq!(frames(&out), [(frame::DATA, 0, 3, 5)], "the first stream's own window is closed still");
+    assert_eq!((out.len(), server.unsent_bytes()), (0, 34_470));
+    let mut window_update = Vec::new();
+    put_window_update(&mut window_update, 0, 50_000);
+    assert_eq!(receive(&mut server, &window_update, &mut out).unwrap(), ["window"]);
+    assert!(!server.flush(usize::MAX, &mut out));
+    assert_eq!(parse_frames(&out), [(frame::DATA, 0, 3, 5)], "the first stream's own window is closed still");
     out.clear();
-    wider.clear();
-    put_window_update(&mut wider, 1, 50_000);
-    hear(&mut server, &wider, &mut out).unwrap();
-    assert!(server.pump(20_000, &mut out), "more would go with more room");
-    assert!(server.call(1).is_some());
-    assert!(!server.pump(usize::MAX, &mut out));
-    let last = *frames(&out).last().unwrap();
-    assert_eq!((last.0, last.2, server.unsent()), (frame::HEADERS, 1, 0), "trailers come last");
-    assert!(server.call(1).is_none() && server.call(3).is_some());
+    window_update.clear();
+    put_window_update(&mut window_update, 1, 50_000);
+    receive(&mut server, &window_update, &mut out).unwrap();
+    assert!(server.flush(20_000, &mut out), "more would go with more room");
+    assert!(server.call_mut(1).is_some());
+    assert!(!server.flush(usize::MAX, &mut out));
+    let last = *parse_frames(&out).last().unwrap();
+    assert_eq!((last.0, last.2, server.unsent_bytes()), (frame::HEADERS, 1, 0), "trailers come last");
+    assert!(server.call_mut(1).is_none() && server.call_mut(3).is_some());
 }
 
 #[test]
 fn the_receive_window_is_replenished_as_data_is_consumed() {
-    let (mut server, mut out) = greeted();
-    hear(&mut server, &headers(1, "/a", 4), &mut out).unwrap();
-    let piece = data(1, &[0; 16_000], 0);
+    let (mut server, mut out) = connected_server();
+    receive(&mut server, &headers_frame(1, "/a", 4), &mut out).unwrap();
+    let piece = data_frame(1, &[0; 16_000], 0);
     for _ in 0..2000 {
-        hear(&mut server, &piece, &mut out).unwrap();
+        receive(&mut server, &piece, &mut out).unwrap();
     }
-    let more = frames(&out).iter().filter(|one| one.0 == frame::WINDOW_UPDATE && one.2 == 0).count();
-    assert!(more >= 20, "a client with 32 MB to say is never held up: {more}");
+    let update_count =
+        parse_frames(&out).iter().filter(|frame| frame.0 == frame::WINDOW_UPDATE && frame.2 == 0).count();
+    assert!(update_count >= 20, "a client with 32 MB to say is never held up: {update_count}");
     // Withheld credit is not returned.
-    server.withhold(15 << 20);
-    let mut stopped = None;
-    for nth in 0..2000 {
-        if let Err(fault) = hear(&mut server, &piece, &mut out) {
-            stopped = Some((nth, fault.code));
+    server.withhold_credit(15 << 20);
+    let mut failure = None;
+    for index in 0..2000 {
+        if let Err(error) = receive(&mut server, &piece, &mut out) {
+            failure = Some((index, error.code));
             break;
         }
     }
-    let (nth, code) = stopped.expect("it sends more than it may");
-    assert!(nth < 1100 && code == error::FLOW_CONTROL_ERROR, "{nth}");
+    let (index, code) = failure.expect("it sends more than it may");
+    assert!(index < 1100 && code == error::FLOW_CONTROL_ERROR, "{index}");
 }
 
 #[test]
-fn headers_come_in_pieces_and_faults_end_the_connection() {
-    let (mut server, mut out) = greeted();
-    let whole = headers(1, "/long", 5);
-    let block = &whole[frame::HEAD..];
+fn continuations_are_joined_and_protocol_errors_close_the_connection() {
+    let (mut server, mut out) = connected_server();
+    let full_frame = headers_frame(1, "/long", 5);
+    let block = &full_frame[frame::HEADER_BYTES..];
     let mut input = Vec::new();
-    put_head(&mut input, 3, frame::HEADERS, frame::END_STREAM, 1);
+    put_frame_header(&mut input, 3, frame::HEADERS, frame::END_STREAM, 1);
     input.extend(&block[..3]);
-    put_head(&mut input, block.len() - 3, frame::CONTINUATION, frame::END_HEADERS, 1);
+    put_frame_header(&mut input, block.len() - 3, frame::CONTINUATION, frame::END_HEADERS, 1);
     input.extend(&block[3..]);
-    assert_eq!(hear(&mut server, &input, &mut out).unwrap(), ["request 1 /long true"]);
+    assert_eq!(receive(&mut server, &input, &mut out).unwrap(), ["request 1 /long true"]);
 
     let mut ping = Vec::new();
-    put_head(&mut ping, 4, frame::PING, 0, 0);
+    put_frame_header(&mut ping, 4, frame::PING, 0, 0);
     ping.extend([0; 4]);
     let mut interrupted = Vec::new();
-    put_head(&mut interrupted, 1, frame::HEADERS, 0, 5);
+    put_frame_header(&mut interrupted, 1, frame::HEADERS, 0, 5);
     interrupted.push(0x83);
-    interrupted.extend(data(1, b"", 0));
+    interrupted.extend(data_frame(1, b"", 0));
     let mut window = Vec::new();
     put_window_update(&mut window, 0, WINDOW_MAX);
-    for (bad, code) in [
+    for (bad_input, code) in [
         (ping, error::FRAME_SIZE_ERROR),
         (interrupted, error::PROTOCOL_ERROR),
-        (headers(2, "/even", 5), error::PROTOCOL_ERROR),
-        (data(9, b"nobody", 0), error::PROTOCOL_ERROR),
+        (headers_frame(2, "/even", 5), error::PROTOCOL_ERROR),
+        (data_frame(9, b"nobody", 0), error::PROTOCOL_ERROR),
         (window, error::FLOW_CONTROL_ERROR),
         ([&[0, 0, 1, 1, 5, 0, 0, 0, 7][..], &[0xff]].concat(), error::COMPRESSION_ERROR),
     ] {
-        let (mut server, mut out) = greeted();
-        let fault = hear(&mut server, &bad, &mut out).unwrap_err();
-        assert_eq!(fault.code, code, "{bad:?}");
+        let (mut server, mut out) = connected_server();
+        let error = receive(&mut server, &bad_input, &mut out).unwrap_err();
+        assert_eq!(error.code, code, "{bad_input:?}");
         out.clear();
-        server.say_goodbye(&fault, &mut out);
-        assert_eq!(frames(&out)[0].0, frame::GOAWAY);
+        server.send_goaway(&error, &mut out);
+        assert_eq!(parse_frames(&out)[0].0, frame::GOAWAY);
     }
     let mut server = Server::<u8>::default();
-    assert!(hear(&mut server, b"GET / HTTP/1.1\r\n", &mut Vec::new()).is_err());
+    assert!(receive(&mut server, b"GET / HTTP/1.1\r\n", &mut Vec::new()).is_err());
 }
 
 #[test]
 fn resetting_a_stream_drops_its_pending_output() {
-    let (mut server, mut out) = greeted();
-    hear(&mut server, &headers(1, "/a", 5), &mut out).unwrap();
+    let (mut server, mut out) = connected_server();
+    receive(&mut server, &headers_frame(1, "/a", 5), &mut out).unwrap();
     server.send(1, 10, &mut out, |out| out.extend_from_slice(&[1; 100]));
-    assert_eq!(server.unsent(), 90);
+    assert_eq!(server.unsent_bytes(), 90);
     let mut reset = Vec::new();
     put_reset(&mut reset, 1, 8);
-    assert_eq!(hear(&mut server, &reset, &mut out).unwrap(), ["reset 1"]);
-    assert_eq!((server.unsent(), server.pump(1000, &mut out)), (0, false));
-    assert_eq!(hear(&mut server, &data(1, b"late", 0), &mut out).unwrap(), Vec::<String>::new());
+    assert_eq!(receive(&mut server, &reset, &mut out).unwrap(), ["reset 1"]);
+    assert_eq!((server.unsent_bytes(), server.flush(1000, &mut out)), (0, false));
+    assert_eq!(receive(&mut server, &data_frame(1, b"late", 0), &mut out).unwrap(), Vec::<String>::new());
 }
 
-/// Regression: each reset shifted all later streams, so a buffer full of resets blocked the lane for 0.1 s.
+/// Regression: each reset shifted all later streams, so a buffer full of resets blocked the edge for 0.1 s.
 #[test]
 fn thousands_of_streams_are_reset_as_fast_as_one() {
     let mut server = Server::<[u64; 40]>::default();
-    let began = std::time::Instant::now();
+    let start = std::time::Instant::now();
     for round in 0..20u32 {
         let ids: Vec<u32> =
-            (0..STREAMS_MAX as u32).map(|nth| 1 + 2 * (round * STREAMS_MAX as u32 + nth)).collect();
+            (0..STREAMS_MAX as u32).map(|index| 1 + 2 * (round * STREAMS_MAX as u32 + index)).collect();
         ids.iter().for_each(|id| server.open(*id, false, [7; 40]));
-        assert_eq!(server.calls().count(), STREAMS_MAX);
+        assert_eq!(server.calls_mut().count(), STREAMS_MAX);
         assert!(ids.iter().all(|id| server.close(*id).is_some() && server.close(*id).is_none()));
     }
-    assert!(began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
+    assert!(start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
 
 #[test]
 fn long_content_is_split_in_place() {
     for length in [0, 1, 99, 100, 101, 300, 301] {
-        let content: Vec<u8> = (0..length).map(|at| at as u8).collect();
-        let mut out = vec![7; 3 + frame::HEAD];
+        let content: Vec<u8> = (0..length).map(|index| index as u8).collect();
+        let mut out = vec![7; 3 + frame::HEADER_BYTES];
         out.extend_from_slice(&content);
-        split(&mut out, 3, 100, 5);
+        split_data_frame(&mut out, 3, 100, 5);
         let (mut rest, mut joined) = (&out[3..], Vec::new());
         while !rest.is_empty() {
             let size = usize::from(u16::from_be_bytes([rest[1], rest[2]]));
             assert!(size <= 100 && rest[3] == frame::DATA && rest[8] == 5, "{length}");
-            joined.extend_from_slice(&rest[frame::HEAD..frame::HEAD + size]);
-            rest = &rest[frame::HEAD + size..];
+            joined.extend_from_slice(&rest[frame::HEADER_BYTES..frame::HEADER_BYTES + size]);
+            rest = &rest[frame::HEADER_BYTES + size..];
         }
         assert_eq!(joined, content);
     }
@@ -261,20 +271,20 @@ fn long_content_is_split_in_place() {
 /// Regression: each setting visited every stream, so 500 KB of settings blocked all other clients for seconds.
 #[test]
 fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
-    let (mut server, mut out) = greeted();
-    let ids = (0..9_900).map(|nth| 1 + 2 * nth);
-    let open: Vec<u8> = ids.flat_map(|id| headers(id, "/a", 5)).collect();
-    hear(&mut server, &open, &mut out).unwrap();
-    let entries: Vec<(u16, u32)> = (0..2_700).map(|nth| (setting::INITIAL_WINDOW_SIZE, nth)).collect();
+    let (mut server, mut out) = connected_server();
+    let ids = (0..9_900).map(|index| 1 + 2 * index);
+    let requests: Vec<u8> = ids.flat_map(|id| headers_frame(id, "/a", 5)).collect();
+    receive(&mut server, &requests, &mut out).unwrap();
+    let entries: Vec<(u16, u32)> = (0..2_700).map(|index| (setting::INITIAL_WINDOW_SIZE, index)).collect();
     let mut frame = Vec::new();
     put_settings(&mut frame, &entries);
     for _ in 0..40 {
-        hear(&mut server, &frame, &mut out).unwrap();
+        receive(&mut server, &frame, &mut out).unwrap();
     }
-    assert_eq!(server.searches, 0, "no entry looks at the streams");
+    assert_eq!(server.stream_scans, 0, "no entry looks at the streams");
     out.clear();
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 5_000, 7));
-    assert_eq!(frames(&out), [(frame::DATA, 0, 1, 2_699)], "the last entry counts");
+    assert_eq!(parse_frames(&out), [(frame::DATA, 0, 1, 2_699)], "the last entry counts");
 }
 
 #[test]
@@ -285,9 +295,9 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
         put_settings(&mut out, &entries);
         out
     };
-    let wider = |stream, more| {
+    let window_update = |stream, increment| {
         let mut out = Vec::new();
-        put_window_update(&mut out, stream, more);
+        put_window_update(&mut out, stream, increment);
         out
     };
     let reset = |stream| {
@@ -295,25 +305,28 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
         put_reset(&mut out, stream, 8);
         out
     };
-    let open = [headers(1, "/a", 5), wider(1, 1_000)].concat();
-    for (values, fits) in [
+    let requests = [headers_frame(1, "/a", 5), window_update(1, 1_000)].concat();
+    for (values, is_valid) in [
         (&[WINDOW_MAX - 1_000][..], true),
         (&[WINDOW_MAX - 999], false),
         // Settings apply in order.
         (&[WINDOW_MAX, 0], false),
         (&[WINDOW_MAX + 1], false),
     ] {
-        let (mut server, mut out) = greeted();
-        hear(&mut server, &open, &mut out).unwrap();
-        let code = hear(&mut server, &settings(values), &mut out).map_err(|fault| fault.code);
-        assert_eq!(code.err(), (!fits).then_some(error::FLOW_CONTROL_ERROR), "{values:?}");
+        let (mut server, mut out) = connected_server();
+        receive(&mut server, &requests, &mut out).unwrap();
+        let code = receive(&mut server, &settings(values), &mut out).map_err(|error| error.code);
+        assert_eq!(code.err(), (!is_valid).then_some(error::FLOW_CONTROL_ERROR), "{values:?}");
     }
-    // A stream that is closed does not count. A client that causes such lookups again and again is disconnected.
-    let (mut server, mut out) = greeted();
-    let ended = (0..).find_map(|nth| {
-        let id = 1 + 2 * nth;
-        let round = [headers(id, "/a", 5), wider(id, 1_000), reset(id), settings(&[WINDOW_MAX, 0])].concat();
-        hear(&mut server, &round, &mut out).err().map(|fault| (nth, fault.code))
+    // The window of a closed stream cannot overflow, but detecting that takes a scan. A client that causes too many scans is
+    // disconnected.
+    let (mut server, mut out) = connected_server();
+    let failure = (0..).find_map(|index| {
+        let id = 1 + 2 * index;
+        let round =
+            [headers_frame(id, "/a", 5), window_update(id, 1_000), reset(id), settings(&[WINDOW_MAX, 0])]
+                .concat();
+        receive(&mut server, &round, &mut out).err().map(|error| (index, error.code))
     });
-    assert_eq!(ended, Some((SEARCHES_MAX, error::ENHANCE_YOUR_CALM)));
+    assert_eq!(failure, Some((STREAM_SCANS_MAX, error::ENHANCE_YOUR_CALM)));
 }

@@ -1,34 +1,34 @@
-//! Runs misbehaving clients beside good ones, and judges the servers by what the good clients notice. `mob` runs the
-//! crowd, `words` has its requests, `servers` measures the servers, `verdict` judges.
+//! `loadgen abuse`: runs abusive clients alongside well-behaved ones and measures the impact on the latter. `attacker` runs the
+//! abusive connections, `traffic` builds their requests, `servers` monitors the servers, and `verdict` evaluates the results.
 
-mod mob;
+mod attacker;
 mod servers;
+mod traffic;
 mod verdict;
-mod words;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
+use attacker::{AttackConfig, AttackStats, Attacker};
 use clap::{Args, ValueEnum};
-use mob::{Deeds, Mob, Orders};
 use serde::Serialize;
-use servers::Servers;
+use servers::ServerMonitor;
 use verdict::Findings;
 
-use crate::cluster::systems::Where;
-use crate::load::crowd::{consul, etcd, native, zk};
-use crate::load::record::Tally;
-use crate::load::run::{self, Watch};
-use crate::plan::args::{Load, Place};
+use crate::cluster::systems::ProgramPaths;
+use crate::load::pool::{consul, etcd, native, zk};
+use crate::load::record::Stats;
+use crate::load::run::{self, RunObserver};
+use crate::plan::args::{LoadArgs, TargetArgs};
 use crate::plan::{Phase, Plan};
 use crate::results::{self, output};
-use crate::words::Protocol;
-use crate::words::{Exit, Failure};
+use crate::types::Protocol;
+use crate::types::{Exit, Failure};
 
-const CROWD_MAX: usize = 100_000;
-const PACE_MAX: f64 = 100_000.0;
+const CONNECTIONS_MAX: usize = 100_000;
+const DIAL_RATE_MAX: f64 = 100_000.0;
 const SECS_MAX: u64 = 3600;
 
 #[derive(Args, Clone, Debug)]
@@ -37,27 +37,26 @@ const SECS_MAX: u64 = 3600;
     mut_arg("rate", |rate| rate.default_value("5000").help("Requests a second of the good clients")),
     mut_arg("reads", |reads| reads.default_value("50"))
 )]
-pub struct Abuse {
-    /// How the crowd misbehaves
+pub struct AbuseArgs {
+    /// The kind of attack
     #[arg(long, value_enum)]
-    pub kind: Kind,
-    /// Connections that the crowd holds at once [default: by kind, 10 to 10,000]
+    pub kind: AbuseKind,
+    /// Number of concurrent attack connections [default: 10 to 10,000, depending on --kind]
     #[arg(long, value_name = "N")]
     pub crowd: Option<usize>,
-    /// Connections that the crowd opens per second, at first and to replace those it loses [default: by kind, 10 to
-    /// 1,000]
+    /// Attack connections opened per second, including replacements for closed ones [default: 10 to 1,000, depending on --kind]
     #[arg(long, value_name = "N")]
     pub pace: Option<f64>,
-    /// Seconds with the good clients alone, before the crowd comes and again after it has gone
+    /// Seconds to run only the well-behaved clients, both before and after the attack
     #[arg(long, value_name = "S", default_value_t = 10)]
     pub quiet: u64,
-    /// Seconds after the crowd has gone in which latencies may still be worse
+    /// Seconds after the attack during which latencies are not checked
     #[arg(long, value_name = "S", default_value_t = 10)]
     pub settle: u64,
-    /// Report harm if the p99 grows by more than this factor after the crowd arrives
+    /// Fail if the p99 latency exceeds its value before the attack by more than this factor
     #[arg(long, value_name = "TIMES", default_value_t = 2.0)]
     pub worse: f64,
-    /// Report harm if a server's resident memory grows by more than this
+    /// Fail if a server's resident memory grows by more than this
     #[arg(long, value_name = "MB", default_value_t = 256)]
     pub memory_mb: u64,
     /// Allow servers on other hosts. Pass it only if they are yours and have no other users
@@ -65,12 +64,12 @@ pub struct Abuse {
     pub beyond_loopback: bool,
 
     #[command(flatten)]
-    pub place: Place,
+    pub place: TargetArgs,
     #[command(flatten)]
-    pub load: Load,
+    pub load: LoadArgs,
     #[command(flatten)]
-    pub programs: Where,
-    /// Write result.json, histogram logs, percentiles and the series into this new folder
+    pub programs: ProgramPaths,
+    /// Write result.json, histogram logs, percentiles and the time series to this new directory
     #[arg(long, value_name = "DIR")]
     pub results: Option<PathBuf>,
     /// Print one JSON object instead of a table
@@ -80,14 +79,14 @@ pub struct Abuse {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum AbuseKind {
     /// Connections that send nothing, half of them after a handshake
     Idle,
     /// Requests that are sent byte by byte, one byte a second
     Slow,
     /// Clients that watch and send requests, but never read
     Deaf,
-    /// Malformed frames, half of them after a handshake; each on a connection of its own
+    /// One malformed frame per connection, half of them after a handshake
     Frames,
     /// The most expensive valid requests, one after the other on each connection
     Costly,
@@ -95,37 +94,37 @@ pub enum Kind {
     Flood,
 }
 
-impl Kind {
+impl AbuseKind {
     /// The defaults of `--crowd` and `--pace`.
-    fn crowd(self) -> (usize, f64) {
+    fn defaults(self) -> (usize, f64) {
         match self {
-            Kind::Idle => (10_000, 1000.0),
-            Kind::Slow => (1000, 500.0),
-            Kind::Deaf => (500, 100.0),
-            Kind::Frames => (500, 500.0),
-            Kind::Costly => (10, 10.0),
-            Kind::Flood => (1000, 1000.0),
+            AbuseKind::Idle => (10_000, 1000.0),
+            AbuseKind::Slow => (1000, 500.0),
+            AbuseKind::Deaf => (500, 100.0),
+            AbuseKind::Frames => (500, 500.0),
+            AbuseKind::Costly => (10, 10.0),
+            AbuseKind::Flood => (1000, 1000.0),
         }
     }
 }
 
-/// The checked arguments.
-struct Siege {
-    orders: Orders,
+/// The validated arguments of `loadgen abuse`.
+struct Scenario {
+    config: AttackConfig,
     plan: Plan,
-    worse: f64,
+    max_slowdown: f64,
     memory_mb: u64,
 }
 
-impl Siege {
-    fn of(args: &Abuse) -> Result<Siege, String> {
-        let (crowd, pace) = args.kind.crowd();
-        let (crowd, pace) = (args.crowd.unwrap_or(crowd), args.pace.unwrap_or(pace));
-        if crowd == 0 || crowd > CROWD_MAX {
-            return Err(format!("--crowd {crowd} is not between 1 and {CROWD_MAX}"));
+impl Scenario {
+    fn from_args(args: &AbuseArgs) -> Result<Scenario, String> {
+        let (connections, dial_rate) = args.kind.defaults();
+        let (connections, dial_rate) = (args.crowd.unwrap_or(connections), args.pace.unwrap_or(dial_rate));
+        if connections == 0 || connections > CONNECTIONS_MAX {
+            return Err(format!("--crowd {connections} is not between 1 and {CONNECTIONS_MAX}"));
         }
-        if !(0.1..=PACE_MAX).contains(&pace) {
-            return Err(format!("--pace {pace} is not between 0.1 and {PACE_MAX}"));
+        if !(0.1..=DIAL_RATE_MAX).contains(&dial_rate) {
+            return Err(format!("--pace {dial_rate} is not between 0.1 and {DIAL_RATE_MAX}"));
         }
         let mut load = args.load.clone();
         if !load.phases.is_empty() || load.rate <= 0.0 {
@@ -139,106 +138,113 @@ impl Siege {
         let rate = std::mem::take(&mut load.rate);
         load.phases =
             [args.quiet, load.secs, args.settle, args.quiet].map(|secs| Phase { secs, rate }).into();
-        let plan = run::choose_servers(Plan::of(&args.place, &load)?)?;
+        let plan = run::choose_servers(Plan::from_args(&args.place, &load)?)?;
         if plan.job.is_some() || plan.harm.is_some() {
             return Err("this workload is scripted; choose a plain read/write workload".into());
         }
-        let far = plan.servers.iter().find(|server| !server.ip().is_loopback());
-        if let (Some(far), false) = (far, args.beyond_loopback) {
+        let remote = plan.servers.iter().find(|server| !server.ip().is_loopback());
+        if let (Some(remote), false) = (remote, args.beyond_loopback) {
             return Err(format!(
-                "{far} is not on this machine; if it is your own server and may be disrupted, pass --beyond-loopback"
+                "{remote} is not on this machine; if it is your own server and may be disrupted, pass --beyond-loopback"
             ));
         }
-        mob::allow_files(crowd + plan.conns)?;
-        let orders = Orders::new(args.kind, crowd, pace, &plan);
-        Ok(Siege { orders, plan, worse: args.worse, memory_mb: args.memory_mb })
+        attacker::raise_file_limit(connections + plan.conns)?;
+        let config = AttackConfig::new(args.kind, connections, dial_rate, &plan);
+        Ok(Scenario { config, plan, max_slowdown: args.worse, memory_mb: args.memory_mb })
     }
 }
 
-/// The crowd's thread.
-struct Crowd {
+/// The thread that runs the `Attacker`.
+struct AttackThread {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Deeds, String>>,
+    thread: JoinHandle<Result<AttackStats, String>>,
 }
 
-impl Crowd {
-    fn start(orders: Orders) -> Crowd {
+impl AttackThread {
+    fn start(config: AttackConfig) -> AttackThread {
         let stop = Arc::new(AtomicBool::new(false));
-        let told = stop.clone();
+        let stop_flag = stop.clone();
         let thread = thread::spawn(move || {
-            let gone = || told.load(Ordering::Relaxed) || run::stop_flag().load(Ordering::Relaxed);
-            match orders.target {
-                Protocol::Zk => Mob::<zk::Zk>::stay(orders, gone),
-                Protocol::Native => Mob::<native::Native>::stay(orders, gone),
-                Protocol::Etcd => Mob::<etcd::Etcd>::stay(orders, gone),
-                Protocol::Consul => Mob::<consul::Consul>::stay(orders, gone),
+            let should_stop =
+                || stop_flag.load(Ordering::Relaxed) || run::stop_flag().load(Ordering::Relaxed);
+            match config.target {
+                Protocol::Zk => Attacker::<zk::ZkClient>::run(config, should_stop),
+                Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),
+                Protocol::Etcd => Attacker::<etcd::EtcdClient>::run(config, should_stop),
+                Protocol::Consul => Attacker::<consul::ConsulClient>::run(config, should_stop),
                 Protocol::Dns => return Err("abuse does not support DNS; choose another --target".into()),
             }
             .map_err(|error| format!("the crowd: {error}"))
         });
-        Crowd { stop, thread }
+        AttackThread { stop, thread }
     }
 
-    fn end(self) -> Result<Deeds, String> {
+    fn stop(self) -> Result<AttackStats, String> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|_| Err("the crowd's thread died".into()))
     }
 }
 
-/// Starts and stops the crowd at set seconds of the good clients' run, and measures the servers.
-struct Gate {
-    orders: Option<Orders>,
-    /// Seconds of the run, warm-up included, after which the crowd comes and goes.
-    comes: u64,
-    goes: u64,
-    crowd: Option<Crowd>,
-    deeds: Option<Result<Deeds, String>>,
-    servers: Servers,
+/// Starts and stops the attack at fixed times during the run, and monitors the servers.
+struct AttackScheduler {
+    config: Option<AttackConfig>,
+    /// The second of the run, including warm-up, at which the attack starts.
+    start_sec: u64,
+    stop_sec: u64,
+    attack: Option<AttackThread>,
+    stats: Option<Result<AttackStats, String>>,
+    monitor: ServerMonitor,
 }
 
-impl Watch for Gate {
-    fn on_second(&mut self, _: &Plan, done: u64, _: &Tally) {
-        self.servers.look(self.orders.is_some());
-        if done >= self.comes
-            && let Some(orders) = self.orders.take()
+impl RunObserver for AttackScheduler {
+    fn on_second(&mut self, _: &Plan, elapsed_secs: u64, _: &Stats) {
+        self.monitor.sample_memory(self.config.is_some());
+        if elapsed_secs >= self.start_sec
+            && let Some(config) = self.config.take()
         {
-            self.servers.note_term();
-            self.crowd = Some(Crowd::start(orders));
+            self.monitor.record_term();
+            self.attack = Some(AttackThread::start(config));
         }
-        if done >= self.goes {
-            self.end();
-        }
-    }
-}
-
-impl Gate {
-    fn end(&mut self) {
-        if let Some(crowd) = self.crowd.take() {
-            self.deeds = Some(crowd.end());
+        if elapsed_secs >= self.stop_sec {
+            self.stop_attack();
         }
     }
 }
 
-pub fn command(args: &Abuse) -> Result<Exit, Failure> {
-    let usage = |why: String| Failure::new(Exit::Usage, why);
-    let siege = Siege::of(args).map_err(usage)?;
+impl AttackScheduler {
+    fn stop_attack(&mut self) {
+        if let Some(attack) = self.attack.take() {
+            self.stats = Some(attack.stop());
+        }
+    }
+}
+
+pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
+    let usage_error = |error: String| Failure::new(Exit::Usage, error);
+    let scenario = Scenario::from_args(args).map_err(usage_error)?;
     if let Some(dir) = &args.results {
-        results::claim(dir).map_err(usage)?;
+        results::prepare_dir(dir).map_err(usage_error)?;
     }
-    let (plan, orders) = (&siege.plan, siege.orders.clone());
-    let comes = plan.warmup + args.quiet;
-    let servers = Servers::of(plan);
-    let mut gate =
-        Gate { orders: Some(orders), comes, goes: comes + args.load.secs, crowd: None, deeds: None, servers };
-    let measured = run::run(plan, None, &mut gate);
-    gate.end();
-    let measured = measured.map_err(Failure::from)?;
-    let deeds = gate.deeds.unwrap_or_else(|| Err("the run ended before the abuse began".into()));
-    let findings = Findings::of(&siege, &measured, deeds, gate.servers.report());
-    let mut json = output::json(plan, &measured, None);
-    json["abuse"] = findings.json(&siege);
+    let (plan, config) = (&scenario.plan, scenario.config.clone());
+    let start_sec = plan.warmup + args.quiet;
+    let monitor = ServerMonitor::new(plan);
+    let mut scheduler = AttackScheduler {
+        config: Some(config),
+        start_sec,
+        stop_sec: start_sec + args.load.secs,
+        attack: None,
+        stats: None,
+        monitor,
+    };
+    let measurement = run::run(plan, None, &mut scheduler);
+    scheduler.stop_attack();
+    let measurement = measurement.map_err(Failure::from)?;
+    let stats = scheduler.stats.unwrap_or_else(|| Err("the run ended before the abuse began".into()));
+    let findings = Findings::new(&scenario, &measurement, stats, scheduler.monitor.report());
+    let mut json = output::run_json(plan, &measurement, None);
+    json["abuse"] = findings.to_json(&scenario);
     if let Some(dir) = &args.results
-        && let Err(error) = results::write(dir, plan, &measured, &json)
+        && let Err(error) = results::write(dir, plan, &measurement, &json)
     {
         eprintln!("loadgen: {}: {error}; the printed figures were not saved completely", dir.display());
         return Ok(Exit::Partial);
@@ -246,7 +252,7 @@ pub fn command(args: &Abuse) -> Result<Exit, Failure> {
     if args.json {
         println!("{json}");
     } else {
-        print!("{}", findings.text(&siege, &json));
+        print!("{}", findings.to_text(&scenario, &json));
     }
-    Ok(findings.exit())
+    Ok(findings.exit_code())
 }

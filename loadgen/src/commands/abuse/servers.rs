@@ -1,44 +1,43 @@
-//! The crowd's cost to the servers: resident memory, read by pid, and elections, from the counter that each system has
-//! for them.
+//! Monitors the servers' resident memory and election counts during an attack.
 
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cluster::leader::{Node, exchange, http};
+use crate::cluster::leader::{Node, exchange, http_get};
 use crate::cluster::procfs;
 use crate::plan::Plan;
-use crate::wire::access::Access;
-use crate::words::Protocol;
+use crate::types::Protocol;
+use crate::wire::access::SecurityConfig;
 
 /// One server's resident memory in MB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Memory {
+pub struct MemoryUsage {
     pub pid: u32,
-    /// Just before the crowd came.
+    /// The last sample before the attack.
     pub before_mb: u64,
     pub most_mb: u64,
     pub after_mb: u64,
 }
 
-pub struct Servers {
+pub struct ServerMonitor {
     target: Protocol,
     nodes: Vec<Node>,
-    access: Access,
-    memory: Vec<Memory>,
+    access: SecurityConfig,
+    memory: Vec<MemoryUsage>,
     term: Option<u64>,
 }
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    pub memory: Vec<Memory>,
-    /// Since the crowd came; `None` if no server reports its elections.
+    pub memory: Vec<MemoryUsage>,
+    /// The number of elections since the attack began, or `None` if no server reports it.
     pub elections: Option<u64>,
 }
 
-impl Servers {
-    pub fn of(plan: &Plan) -> Servers {
-        let memory = plan.pids.iter().map(|&pid| Memory { pid, ..Memory::default() }).collect();
-        Servers {
+impl ServerMonitor {
+    pub fn new(plan: &Plan) -> ServerMonitor {
+        let memory = plan.pids.iter().map(|&pid| MemoryUsage { pid, ..MemoryUsage::default() }).collect();
+        ServerMonitor {
             target: plan.target,
             nodes: plan.all_nodes(),
             access: plan.access.clone(),
@@ -47,20 +46,20 @@ impl Servers {
         }
     }
 
-    /// Called once a second; `before`: the crowd has not come yet.
-    pub fn look(&mut self, before: bool) {
-        for one in &mut self.memory {
-            // A server that has died keeps its last figures.
-            let Some(usage) = procfs::usage(one.pid) else { continue };
-            one.after_mb = usage.rss_kb / 1024;
-            if before {
-                (one.before_mb, one.most_mb) = (one.after_mb, one.after_mb);
+    /// Samples each server's memory, once per second. `is_baseline` is true until the attack begins.
+    pub fn sample_memory(&mut self, is_baseline: bool) {
+        for memory in &mut self.memory {
+            // Keep the last sample of a server that has died.
+            let Some(usage) = procfs::usage(memory.pid) else { continue };
+            memory.after_mb = usage.rss_kb / 1024;
+            if is_baseline {
+                (memory.before_mb, memory.most_mb) = (memory.after_mb, memory.after_mb);
             }
-            one.most_mb = one.most_mb.max(one.after_mb);
+            memory.most_mb = memory.most_mb.max(memory.after_mb);
         }
     }
 
-    pub fn note_term(&mut self) {
+    pub fn record_term(&mut self) {
         self.term = self.newest_term();
     }
 
@@ -70,34 +69,36 @@ impl Servers {
     }
 
     fn newest_term(&self) -> Option<u64> {
-        self.nodes.iter().filter_map(|node| term(self.target, node, &self.access)).max()
+        self.nodes.iter().filter_map(|node| fetch_term(self.target, node, &self.access)).max()
     }
 }
 
-/// A number that grows with each election.
-fn term(target: Protocol, node: &Node, access: &Access) -> Option<u64> {
+/// Fetches the node's term, or an equivalent number that grows with each election.
+fn fetch_term(target: Protocol, node: &Node, access: &SecurityConfig) -> Option<u64> {
     if let Some(admin) = node.admin {
-        let status: Value = serde_json::from_str(&http(admin, "/status", &Access::default())?).ok()?;
+        let status: Value =
+            serde_json::from_str(&http_get(admin, "/status", &SecurityConfig::default())?).ok()?;
         return status["epoch"].as_u64();
     }
     match target {
         Protocol::Zk => zk_epoch(&exchange(node.address, b"srvr", access)?),
-        Protocol::Etcd => etcd_changes(&http(node.address, "/metrics", access)?),
+        Protocol::Etcd => etcd_leader_changes(&http_get(node.address, "/metrics", access)?),
         Protocol::Consul => {
-            let agent: Value = serde_json::from_str(&http(node.address, "/v1/agent/self", access)?).ok()?;
+            let agent: Value =
+                serde_json::from_str(&http_get(node.address, "/v1/agent/self", access)?).ok()?;
             agent["Stats"]["raft"]["term"].as_str()?.parse().ok()
         }
         Protocol::Native | Protocol::Dns => None,
     }
 }
 
-/// The upper half of the newest zxid.
-fn zk_epoch(said: &str) -> Option<u64> {
-    let zxid = said.lines().find_map(|line| line.strip_prefix("Zxid: 0x"))?;
+/// Parses the epoch, the upper 32 bits of the zxid, from the output of `srvr`.
+fn zk_epoch(response: &str) -> Option<u64> {
+    let zxid = response.lines().find_map(|line| line.strip_prefix("Zxid: 0x"))?;
     u64::from_str_radix(zxid.trim(), 16).ok().map(|zxid| zxid >> 32)
 }
 
-fn etcd_changes(metrics: &str) -> Option<u64> {
+fn etcd_leader_changes(metrics: &str) -> Option<u64> {
     let line =
         metrics.lines().find_map(|line| line.strip_prefix("etcd_server_leader_changes_seen_total "))?;
     line.trim().parse::<f64>().ok().map(|count| count as u64)
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn each_system_counts_its_elections() {
         assert_eq!(zk_epoch("Zookeeper version: 3\nZxid: 0x700000012\nMode: leader\n"), Some(7));
-        assert_eq!(etcd_changes("# HELP x\netcd_server_leader_changes_seen_total 3\n"), Some(3));
-        assert_eq!((zk_epoch("srvr is not executed"), etcd_changes("")), (None, None));
+        assert_eq!(etcd_leader_changes("# HELP x\netcd_server_leader_changes_seen_total 3\n"), Some(3));
+        assert_eq!((zk_epoch("srvr is not executed"), etcd_leader_changes("")), (None, None));
     }
 }

@@ -1,95 +1,104 @@
-//! Judges whether the crowd harmed good clients or servers.
+//! Determines whether the attack harmed the well-behaved clients or the servers.
 
 use std::fmt::Write;
 
 use serde_json::{Value, json};
 
-use super::Siege;
-use super::mob::Deeds;
+use super::Scenario;
+use super::attacker::AttackStats;
 use super::servers::Report;
-use crate::load::record::Tally;
-use crate::load::run::Measured;
-use crate::results::output::{self, Faults};
-use crate::words::Exit;
+use crate::load::record::Stats;
+use crate::load::run::Measurement;
+use crate::results::output::{self, Problems};
+use crate::types::Exit;
 
-/// The good clients' phases.
+/// The display names of the run's phases.
 const PHASES: [&str; 4] = ["before", "with the crowd", "it has gone", "after"];
-const QUIET: usize = 0;
-/// The phases whose latencies are judged.
-const JUDGED: [usize; 2] = [1, 3];
+const BASELINE_PHASE: usize = 0;
+/// The phases whose latency is compared with the baseline.
+const CHECKED_PHASES: [usize; 2] = [1, 3];
 
 pub struct Findings {
-    deeds: Deeds,
+    stats: AttackStats,
     servers: Report,
-    /// The harm done to good clients and servers; empty: there was none.
-    harm: Vec<String>,
-    faults: Faults,
+    /// Descriptions of the harm to well-behaved clients and servers, if any.
+    violations: Vec<String>,
+    problems: Problems,
 }
 
 impl Findings {
-    pub fn of(siege: &Siege, measured: &Measured, deeds: Result<Deeds, String>, servers: Report) -> Findings {
-        let mut faults = output::faults(&siege.plan, measured);
-        let deeds = deeds.unwrap_or_else(|why| {
-            faults.partial.push(why);
-            Deeds::default()
+    pub fn new(
+        scenario: &Scenario,
+        measurement: &Measurement,
+        stats: Result<AttackStats, String>,
+        servers: Report,
+    ) -> Findings {
+        let mut problems = output::find_problems(&scenario.plan, measurement);
+        let stats = stats.unwrap_or_else(|error| {
+            problems.partial.push(error);
+            AttackStats::default()
         });
-        let mut harm = Vec::new();
-        for (name, tally) in PHASES.iter().zip(&measured.phases).skip(QUIET + 1) {
-            if tally.errors() > 0 {
-                harm.push(format!("{name}: {} requests of good clients failed", tally.errors()));
+        let mut violations = Vec::new();
+        for (name, phase_stats) in PHASES.iter().zip(&measurement.phases).skip(BASELINE_PHASE + 1) {
+            if phase_stats.errors() > 0 {
+                violations.push(format!("{name}: {} requests of good clients failed", phase_stats.errors()));
             }
         }
-        // If this client sent late, latencies say nothing about the servers.
-        if faults.invalid.is_empty() {
-            harm.extend(JUDGED.iter().filter_map(|&phase| slower(siege.worse, &measured.phases, phase)));
+        // If loadgen itself fell behind schedule, the latencies do not reflect the servers.
+        if problems.invalid.is_empty() {
+            violations.extend(
+                CHECKED_PHASES
+                    .iter()
+                    .filter_map(|&phase| check_slowdown(scenario.max_slowdown, &measurement.phases, phase)),
+            );
         }
         if let Some(elections @ 1..) = servers.elections {
-            harm.push(format!("{elections} elections"));
+            violations.push(format!("{elections} elections"));
         }
-        for one in &servers.memory {
-            let grown = one.most_mb - one.before_mb;
-            if grown > siege.memory_mb {
-                harm.push(format!(
-                    "process {} took {grown} MB more, {} are allowed",
-                    one.pid, siege.memory_mb
+        for memory in &servers.memory {
+            let growth_mb = memory.most_mb - memory.before_mb;
+            if growth_mb > scenario.memory_mb {
+                violations.push(format!(
+                    "process {} took {growth_mb} MB more, {} are allowed",
+                    memory.pid, scenario.memory_mb
                 ));
             }
         }
-        Findings { deeds, servers, harm, faults }
+        Findings { stats, servers, violations, problems }
     }
 
-    pub fn exit(&self) -> Exit {
-        match (&self.harm[..], &self.faults.partial[..], &self.faults.invalid[..]) {
+    pub fn exit_code(&self) -> Exit {
+        match (&self.violations[..], &self.problems.partial[..], &self.problems.invalid[..]) {
             ([_, ..], _, _) => Exit::CheckFailed,
             (_, [_, ..], _) => Exit::Partial,
             (_, _, [_, ..]) => Exit::Invalid,
-            _ => Exit::Done,
+            _ => Exit::Success,
         }
     }
 
-    pub fn json(&self, siege: &Siege) -> Value {
+    pub fn to_json(&self, scenario: &Scenario) -> Value {
         json!({
-            "kind": siege.orders.kind,
-            "crowd": siege.orders.count,
-            "pace": siege.orders.pace,
-            "deeds": self.deeds,
+            "kind": scenario.config.kind,
+            "crowd": scenario.config.connections,
+            "pace": scenario.config.dial_rate,
+            "deeds": self.stats,
             "servers": self.servers,
-            "worse": siege.worse,
-            "memory_mb": siege.memory_mb,
-            "harm": self.harm,
-            "partial": self.faults.partial,
+            "worse": scenario.max_slowdown,
+            "memory_mb": scenario.memory_mb,
+            "harm": self.violations,
+            "partial": self.problems.partial,
         })
     }
 
-    /// `json`: the result of the whole run.
-    pub fn text(&self, siege: &Siege, json: &Value) -> String {
-        let (plan, orders, deeds) = (&siege.plan, &siege.orders, &self.deeds);
+    /// Formats the findings. `json` is the result of the whole run.
+    pub fn to_text(&self, scenario: &Scenario, json: &Value) -> String {
+        let (plan, config, stats) = (&scenario.plan, &scenario.config, &self.stats);
         let mut text = format!(
             "{:?}, {:?}: {} connections, {} opened a second; beside them {} x {} good clients on {} server(s), {} % reads\n",
             plan.target,
-            orders.kind,
-            orders.count,
-            orders.pace,
+            config.kind,
+            config.connections,
+            config.dial_rate,
             plan.conns,
             plan.depth,
             plan.servers.len(),
@@ -101,57 +110,60 @@ impl Findings {
             "good clients", "secs", "ops/s", "errors", "p50 us", "p99 us", "worst us"
         );
         for (name, phase) in PHASES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
-            let figure =
-                |name: &str| phase[name].as_f64().map_or("-".into(), |figure| format!("{figure:.0}"));
+            let metric =
+                |name: &str| phase[name].as_f64().map_or("-".into(), |metric| format!("{metric:.0}"));
             let _ = writeln!(
                 text,
                 "{name:<15} {:>5} {:>10} {:>8} {:>10} {:>10} {:>10}",
-                figure("secs"),
-                figure("ops_per_s"),
-                figure("errors"),
-                figure("p50_us"),
-                figure("p99_us"),
-                figure("max_us")
+                metric("secs"),
+                metric("ops_per_s"),
+                metric("errors"),
+                metric("p50_us"),
+                metric("p99_us"),
+                metric("max_us")
             );
         }
         let _ = writeln!(
             text,
             "the crowd: {} connections opened, {} held at most, {} at the end; {} refused, {} ended by the servers; \
              {} answers, {} of them errors; {} bytes said",
-            deeds.opened,
-            deeds.held_max,
-            deeds.held_at_end,
-            deeds.refused,
-            deeds.cut,
-            deeds.answers,
-            deeds.errors,
-            deeds.bytes_out
+            stats.opened,
+            stats.held_max,
+            stats.held_at_end,
+            stats.refused,
+            stats.cut,
+            stats.answers,
+            stats.errors,
+            stats.bytes_out
         );
-        for one in &self.servers.memory {
+        for memory in &self.servers.memory {
             let _ = writeln!(
                 text,
                 "process {}: {} MB before, {} at most, {} after",
-                one.pid, one.before_mb, one.most_mb, one.after_mb
+                memory.pid, memory.before_mb, memory.most_mb, memory.after_mb
             );
         }
         let elections = self.servers.elections.map_or("not told".into(), |count| count.to_string());
         let _ = writeln!(text, "elections: {elections}");
-        for (word, list) in
-            [("PARTIAL", &self.faults.partial), ("INVALID", &self.faults.invalid), ("HARM", &self.harm)]
-        {
-            for why in list {
-                let _ = writeln!(text, "{word}: {why}");
+        for (label, reasons) in [
+            ("PARTIAL", &self.problems.partial),
+            ("INVALID", &self.problems.invalid),
+            ("HARM", &self.violations),
+        ] {
+            for reason in reasons {
+                let _ = writeln!(text, "{label}: {reason}");
             }
         }
-        if self.exit() == Exit::Done {
+        if self.exit_code() == Exit::Success {
             text.push_str("no harm: good clients did not notice\n");
         }
         text
     }
 }
 
-fn slower(worse: f64, phases: &[Tally], phase: usize) -> Option<String> {
-    let p99 = |phase: usize| Some(phases.get(phase)?.all().latency.value_at_quantile(0.99) as f64 / 1e3);
-    let (before, now) = (p99(QUIET)?, p99(phase)?);
-    (now > before * worse).then(|| format!("{}: p99 is {now:.0} us, {before:.0} before", PHASES[phase]))
+fn check_slowdown(max_slowdown: f64, phases: &[Stats], phase: usize) -> Option<String> {
+    let p99 = |phase: usize| Some(phases.get(phase)?.combined().latency.value_at_quantile(0.99) as f64 / 1e3);
+    let (baseline, current) = (p99(BASELINE_PHASE)?, p99(phase)?);
+    (current > baseline * max_slowdown)
+        .then(|| format!("{}: p99 is {current:.0} us, {baseline:.0} before", PHASES[phase]))
 }

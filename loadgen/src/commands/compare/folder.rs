@@ -1,4 +1,4 @@
-//! The results folder of a comparison, as `loadgen report` reads it: the description is written before the first run, the
+//! Writes the results directory of a comparison for `loadgen report`. The metadata is written before the first run, and the
 //! verdicts after the last.
 
 use std::fs;
@@ -8,81 +8,84 @@ use serde_json::{Map, Value, json};
 
 use super::Side;
 use crate::cluster::env;
-use crate::commands::args::Compare;
+use crate::commands::args::CompareArgs;
 use crate::plan::workload;
 use crate::plan::workload::Scale;
 use crate::results;
-use crate::results::plain::Plain;
-use crate::results::report::VERDICTS;
-use crate::words::{Exit, Failure};
+use crate::results::redact::PathRedactor;
+use crate::results::report::VERDICTS_FILE;
+use crate::types::{Exit, Failure};
 
-pub struct Folder {
+pub struct ResultsDir {
     dir: PathBuf,
-    load: String,
+    workload: String,
     sides: [String; 2],
 }
 
-/// Fails before the first run if the folder has results already, or cannot be written to.
-pub fn open(dir: &Path, args: &Compare, a: &Side, b: &Side) -> Result<Folder, Failure> {
-    let usage = |why: String| Failure::new(Exit::Usage, why);
+/// Creates the results directory and writes its metadata. Fails if the directory already holds results or is not writable.
+pub fn open(dir: &Path, args: &CompareArgs, a: &Side, b: &Side) -> Result<ResultsDir, Failure> {
+    let usage_error = |error: String| Failure::new(Exit::Usage, error);
     if dir.join("series.json").exists() {
         let name = dir.display();
-        return Err(usage(format!("{name} holds results already, and they are never edited; pass another")));
+        return Err(usage_error(format!(
+            "{name} holds results already, and they are never edited; pass another"
+        )));
     }
-    results::claim(dir).map_err(usage)?;
-    let load = args.load.workload.clone().unwrap_or_else(|| "load".into());
+    results::prepare_dir(dir).map_err(usage_error)?;
+    let workload = args.load.workload.clone().unwrap_or_else(|| "load".into());
     let sides = match a.name() == b.name() {
         true => [format!("{}-a", a.name()), format!("{}-b", b.name())],
         false => [a.name().into(), b.name().into()],
     };
-    let folder = Folder { dir: dir.to_path_buf(), load, sides };
-    folder.begin(args, [a, b]).map_err(usage)?;
+    let folder = ResultsDir { dir: dir.to_path_buf(), workload, sides };
+    folder.write_metadata(args, [a, b]).map_err(usage_error)?;
     Ok(folder)
 }
 
-impl Folder {
-    fn begin(&self, args: &Compare, sides: [&Side; 2]) -> Result<(), String> {
-        let known = args.load.workload.as_deref().and_then(workload::what);
+impl ResultsDir {
+    fn write_metadata(&self, args: &CompareArgs, sides: [&Side; 2]) -> Result<(), String> {
+        let summary = args.load.workload.as_deref().and_then(workload::description);
         let scale = if args.load.scale == Scale::Small { "small" } else { "full" };
-        let what = known.map_or("a load by flags".into(), |what| format!("{what}, {scale} scale"));
+        let description =
+            summary.map_or("a load by flags".into(), |description| format!("{description}, {scale} scale"));
         let command: Vec<String> = std::env::args().skip(1).collect();
         let series = json!({
-            "title": format!("{} against {}: {}", self.sides[0], self.sides[1], self.load),
+            "title": format!("{} against {}: {}", self.sides[0], self.sides[1], self.workload),
             "about": format!("A is {}, B is {}; runs in the order A B B A.", self.sides[0], self.sides[1]),
             "command": format!("loadgen {}", command.join(" ")), "systems": self.sides,
-            "workloads": [{ "name": self.load, "of": self.load, "what": what }],
+            "workloads": [{ "name": self.workload, "of": self.workload, "what": description }],
         });
         let mut versions = Map::new();
         versions.insert("loadgen".into(), env!("CARGO_PKG_VERSION").into());
         for (side, label) in sides.into_iter().zip(&self.sides) {
-            if let Side::Fresh(system, place) = side
-                && let Some((name, version)) = system.version(place)
+            if let Side::Managed(system, paths) = side
+                && let Some((name, version)) = system.version(paths)
             {
-                // Two versions of one system need two names.
-                let name = if place.program.is_some() { label.as_str() } else { name };
+                // Use the side's label, so that two versions of one system get different keys.
+                let name = if paths.program.is_some() { label.as_str() } else { name };
                 versions.insert(name.into(), version);
             }
         }
         self.write("series.json", &series)?;
-        self.write("env.json", &env::json(Path::new(".")))?;
+        self.write("env.json", &env::describe(Path::new(".")))?;
         self.write("versions.json", &versions.into())
     }
 
     /// The folder for one run of A (0) or B (1).
-    pub fn run(&self, side: usize, round: &str) -> PathBuf {
-        self.dir.join("runs").join(&self.load).join(&self.sides[side]).join(round)
+    pub fn run_dir(&self, side: usize, round: &str) -> PathBuf {
+        self.dir.join("runs").join(&self.workload).join(&self.sides[side]).join(round)
     }
 
-    /// Writes the verdicts without the runs, which have files of their own.
-    pub fn close(&self, outcome: &Value) -> Result<(), String> {
-        let mut told = outcome.clone();
-        told.as_object_mut().expect("made as one").remove("pairs");
-        self.write(VERDICTS, &told)
+    /// Writes the verdicts. The individual runs are omitted because they have their own files.
+    pub fn write_verdicts(&self, outcome: &Value) -> Result<(), String> {
+        let mut verdicts = outcome.clone();
+        verdicts.as_object_mut().expect("made as one").remove("pairs");
+        self.write(VERDICTS_FILE, &verdicts)
     }
 
     fn write(&self, name: &str, value: &Value) -> Result<(), String> {
         let path = self.dir.join(name);
-        fs::write(&path, format!("{:#}\n", Plain::here().json(value)))
+        fs::write(&path, format!("{:#}\n", PathRedactor::from_env().redact_json(value)))
             .map_err(|error| format!("{}: {error}", path.display()))
     }
 }

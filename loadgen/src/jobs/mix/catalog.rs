@@ -1,33 +1,44 @@
-//! Instances of a service that join and leave Consul's catalog: each client registers one and deregisters it.
+//! A workload in which each client alternately registers and deregisters a service instance in Consul's catalog.
 
-use super::{MIX, Mix, Outcome};
-use crate::jobs::Party;
-use crate::load::crowd::consul::Own;
-use crate::load::crowd::{Ask, Crowd, Talk};
-use crate::load::run::Trouble;
+use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use crate::jobs::JobContext;
+use crate::load::pool::consul::ConsulRequest;
+use crate::load::pool::{ClientPool, ClientProtocol, Request};
+use crate::load::run::RunError;
 
 /// Each instance has `CHECKS` checks.
-pub struct Catalog<const CHECKS: usize> {
+pub struct CatalogWorkload<const CHECKS: usize> {
     /// Whether each client's instance is registered.
-    there: Vec<bool>,
+    is_registered: Vec<bool>,
 }
 
-impl<T: Talk, const CHECKS: usize> Mix<T> for Catalog<CHECKS> {
-    const LANES: &'static [&'static str] = &["register", "deregister"];
+impl<T: ClientProtocol, const CHECKS: usize> MixedWorkload<T> for CatalogWorkload<CHECKS> {
+    const OP_NAMES: &'static [&'static str] = &["register", "deregister"];
 
-    fn prepare(party: &mut Party<'_, T>, _first: usize) -> Result<Self, Trouble> {
-        Ok(Catalog { there: vec![false; party.plan.conns] })
+    fn prepare(ctx: &mut JobContext<'_, T>, _first_client: usize) -> Result<Self, RunError> {
+        Ok(CatalogWorkload { is_registered: vec![false; ctx.plan.conns] })
     }
 
-    fn ask(&mut self, crowd: &mut Crowd<T>, first: usize, nth: usize) -> usize {
-        let (name, there) = (format!("load-{nth}"), self.there[nth]);
-        let join = Own::Join { node: &name, service: "load", id: &name, checks: CHECKS };
-        crowd.ask(first + nth, Ask::Consul(if there { Own::Leave(&name) } else { join }), MIX);
-        self.there[nth] = !there;
-        usize::from(there)
+    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, index: usize) -> usize {
+        let (name, is_registered) = (format!("load-{index}"), self.is_registered[index]);
+        let join = ConsulRequest::CatalogRegister { node: &name, service: "load", id: &name, checks: CHECKS };
+        pool.send(
+            first_client + index,
+            Request::Consul(if is_registered { ConsulRequest::CatalogDeregister(&name) } else { join }),
+            TAG_REQUEST,
+        );
+        self.is_registered[index] = !is_registered;
+        usize::from(is_registered)
     }
 
-    fn on_done(&mut self, _: &mut Crowd<T>, _first: usize, _nth: usize, code: i32, _value: i64) -> Outcome {
-        Outcome::of(code)
+    fn on_done(
+        &mut self,
+        _: &mut ClientPool<T>,
+        _first_client: usize,
+        _index: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
+        Outcome::from_code(code)
     }
 }

@@ -1,69 +1,99 @@
-//! Events as Kubernetes stores them: each is created once, has 1 kB, and expires with a lease that up to a thousand
+//! Models Kubernetes events. Each event is a 1 kB key that is written once and expires with a lease, which about a thousand
 //! events share.
 
-use super::{MIX, Mix, Outcome};
-use crate::clock::{Clock, SECOND, run_number};
-use crate::jobs::Party;
-use crate::load::crowd::etcd::own::Own;
-use crate::load::crowd::{Ask, Crowd, Talk};
-use crate::load::run::Trouble;
+use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use crate::clock::{Clock, SECOND, unique_run_id};
+use crate::jobs::JobContext;
+use crate::load::pool::etcd::requests::EtcdRequest;
+use crate::load::pool::{ClientPool, ClientProtocol, Request};
+use crate::load::run::RunError;
 
 const TTL_S: u64 = 3600;
-const SHARED_BY: u64 = 1000;
-const SHARED_FOR: u64 = 60 * SECOND;
+const EVENTS_PER_LEASE: u64 = 1000;
+const LEASE_REUSE_TIME: u64 = 60 * SECOND;
 
-pub struct Events {
+pub struct EventsWorkload {
     root: String,
     clock: Clock,
-    run: u64,
-    made: u64,
-    /// The number of the newest lease, how many events it has, and when it was granted.
-    leases: u64,
-    held: u64,
-    since: u64,
-    /// The client that requests the next lease; the others go on with this one.
-    granting: Option<usize>,
+    run_id: u64,
+    created: u64,
+    /// The index of the current lease. Its id is `run_id + lease_index`.
+    lease_index: u64,
+    lease_events: u64,
+    granted_at: u64,
+    /// The client that is requesting the next lease. The other clients keep using the current lease meanwhile.
+    granting_client: Option<usize>,
 }
 
-impl Events {
-    fn create<T: Talk>(&mut self, crowd: &mut Crowd<T>, member: usize) {
-        let key = format!("{}/registry/events/default/{}.{:08}", self.root, self.run, self.made);
-        (self.made, self.held) = (self.made + 1, self.held + 1);
-        crowd.ask(member, Ask::Etcd(Own::Create { key: &key, lease: self.run + self.leases }), MIX);
+impl EventsWorkload {
+    fn create<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
+        let key = format!("{}/registry/events/default/{}.{:08}", self.root, self.run_id, self.created);
+        (self.created, self.lease_events) = (self.created + 1, self.lease_events + 1);
+        pool.send(
+            client,
+            Request::Etcd(EtcdRequest::Create { key: &key, lease: self.run_id + self.lease_index }),
+            TAG_REQUEST,
+        );
     }
 }
 
-impl<T: Talk> Mix<T> for Events {
-    const LANES: &'static [&'static str] = &["create"];
+impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
+    const OP_NAMES: &'static [&'static str] = &["create"];
 
-    fn prepare(party: &mut Party<'_, T>, first: usize) -> Result<Events, Trouble> {
-        let (root, run) = (party.make_root(first)?, run_number());
-        party.demand(first, Ask::Etcd(Own::Grant { lease: run, ttl_s: TTL_S }), "grant a lease")?;
-        let (clock, since) = (party.clock, party.clock.now());
-        Ok(Events { root, clock, run, made: 0, leases: 0, held: 0, since, granting: None })
+    fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<EventsWorkload, RunError> {
+        let (root, run_id) = (ctx.create_root(first_client)?, unique_run_id());
+        ctx.call(
+            first_client,
+            Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }),
+            "grant a lease",
+        )?;
+        let (clock, granted_at) = (ctx.clock, ctx.clock.now());
+        Ok(EventsWorkload {
+            root,
+            clock,
+            run_id,
+            created: 0,
+            lease_index: 0,
+            lease_events: 0,
+            granted_at,
+            granting_client: None,
+        })
     }
 
-    fn ask(&mut self, crowd: &mut Crowd<T>, first: usize, nth: usize) -> usize {
-        let is_old = self.held >= SHARED_BY || self.clock.now() > self.since + SHARED_FOR;
-        if is_old && self.granting.is_none() {
-            self.granting = Some(nth);
-            let lease = self.run + self.leases + 1;
-            crowd.ask(first + nth, Ask::Etcd(Own::Grant { lease, ttl_s: TTL_S }), MIX);
+    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, index: usize) -> usize {
+        let needs_new_lease =
+            self.lease_events >= EVENTS_PER_LEASE || self.clock.now() > self.granted_at + LEASE_REUSE_TIME;
+        if needs_new_lease && self.granting_client.is_none() {
+            self.granting_client = Some(index);
+            let lease = self.run_id + self.lease_index + 1;
+            pool.send(
+                first_client + index,
+                Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }),
+                TAG_REQUEST,
+            );
         } else {
-            self.create(crowd, first + nth);
+            self.create(pool, first_client + index);
         }
         0
     }
 
-    fn on_done(&mut self, crowd: &mut Crowd<T>, first: usize, nth: usize, code: i32, _value: i64) -> Outcome {
-        if self.granting == Some(nth) {
-            self.granting = None;
+    fn on_done(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        first_client: usize,
+        index: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
+        if self.granting_client == Some(index) {
+            self.granting_client = None;
             if code == 0 {
-                (self.leases, self.held, self.since) = (self.leases + 1, 0, self.clock.now());
+                (self.lease_index, self.lease_events, self.granted_at) =
+                    (self.lease_index + 1, 0, self.clock.now());
             }
-            self.create(crowd, first + nth);
-            return Outcome::Again;
+            self.create(pool, first_client + index);
+            return Outcome::Retry;
         }
-        Outcome::of(code)
+        Outcome::from_code(code)
     }
 }

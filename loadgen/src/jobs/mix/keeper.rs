@@ -1,138 +1,147 @@
-//! ClickHouse's keeper-bench: lists, creates (four of five of which remove an older node instead), sets, and requests of
-//! several parts. The tree: ten leaves, and ten directories of ten nodes. Nodes that multis create are in a directory
-//! that is never listed.
+//! ClickHouse's keeper-bench, a mix of list, create, set and multi requests. Four of five creates are replaced by the removal of
+//! an older node. The initial tree has ten leaves and ten directories of ten nodes each. Multi requests create their nodes in a
+//! directory that is never listed.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
 
 use quorate_base::Rng;
 
-use super::{MIX, Mix, Outcome};
-use crate::clock::run_number;
-use crate::jobs::{NODE_EXISTS, Party};
-use crate::load::crowd::{Ask, Crowd, Part, Talk};
-use crate::load::run::Trouble;
+use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use crate::clock::unique_run_id;
+use crate::jobs::{JobContext, NODE_EXISTS};
+use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
+use crate::load::run::RunError;
 
-const WIDE: u64 = 10;
+const TREE_WIDTH: u64 = 10;
 /// The share of creates that remove an older node instead.
-const REMOVE: f64 = 0.8;
-const GETS: usize = 10;
+const REMOVE_PROBABILITY: f64 = 0.8;
+const GETS_PER_MULTI: usize = 10;
 
-/// The weights of list, create, set and multi, and the length of a name.
-pub trait Mostly {
+/// The parameters of a keeper-bench workload.
+pub trait KeeperProfile {
+    /// The relative weights of list, create, set and multi requests.
     const WEIGHTS: [u64; 4];
-    const NAME: usize;
+    const NAME_LEN: usize;
     /// Whether a multi writes twice instead of reading ten times.
-    const WRITES: bool;
+    const MULTI_WRITES: bool;
 }
 
-pub struct Keeper<M> {
+pub struct KeeperWorkload<M> {
     root: String,
     rng: Rng,
-    next: u64,
-    /// For each client, the nodes that it has created and not removed, and the one that it is creating.
-    made: Vec<VecDeque<String>>,
+    next_id: u64,
+    /// For each client, the nodes that it has created and not yet removed, oldest first.
+    created: Vec<VecDeque<String>>,
     creating: Vec<Option<String>>,
-    mostly: PhantomData<M>,
+    profile: PhantomData<M>,
 }
 
-impl<M: Mostly> Keeper<M> {
-    fn node(&mut self) -> String {
-        format!("{}/dir-{}/node-{}", self.root, self.rng.below(WIDE), self.rng.below(WIDE))
+impl<M: KeeperProfile> KeeperWorkload<M> {
+    fn random_node(&mut self) -> String {
+        format!("{}/dir-{}/node-{}", self.root, self.rng.below(TREE_WIDTH), self.rng.below(TREE_WIDTH))
     }
 
-    fn name(&mut self, dir: &str) -> String {
-        self.next += 1;
-        format!("{}/{dir}/{:0width$}", self.root, self.next, width = M::NAME)
+    fn next_name(&mut self, dir: &str) -> String {
+        self.next_id += 1;
+        format!("{}/{dir}/{:0width$}", self.root, self.next_id, width = M::NAME_LEN)
     }
 }
 
-impl<T: Talk, M: Mostly> Mix<T> for Keeper<M> {
-    const LANES: &'static [&'static str] = &["list", "create", "set", "multi"];
+impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M> {
+    const OP_NAMES: &'static [&'static str] = &["list", "create", "set", "multi"];
 
-    fn prepare(party: &mut Party<'_, T>, first: usize) -> Result<Keeper<M>, Trouble> {
+    fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<KeeperWorkload<M>, RunError> {
         // Each run has its own tree, so that its lists contain no nodes of earlier runs.
-        let root = format!("{}/keeper-{}", party.make_root(first)?, run_number());
+        let root = format!("{}/keeper-{}", ctx.create_root(first_client)?, unique_run_id());
         let mut tree = vec![root.clone(), format!("{root}/multi")];
-        tree.extend((0..WIDE).map(|leaf| format!("{root}/leaf-{leaf}")));
-        for dir in 0..WIDE {
+        tree.extend((0..TREE_WIDTH).map(|leaf| format!("{root}/leaf-{leaf}")));
+        for dir in 0..TREE_WIDTH {
             tree.push(format!("{root}/dir-{dir}"));
-            tree.extend((0..WIDE).map(|node| format!("{root}/dir-{dir}/node-{node}")));
+            tree.extend((0..TREE_WIDTH).map(|node| format!("{root}/dir-{dir}/node-{node}")));
         }
         for key in &tree {
-            party.demand(first, Ask::Make { key, ephemeral: false }, "make the tree")?;
+            ctx.call(first_client, Request::Create { key, ephemeral: false }, "make the tree")?;
         }
-        let clients = party.plan.conns;
-        Ok(Keeper {
+        let clients = ctx.plan.conns;
+        Ok(KeeperWorkload {
             root,
-            rng: Rng::new(party.plan.seed),
-            next: 0,
-            made: vec![VecDeque::new(); clients],
+            rng: Rng::new(ctx.plan.seed),
+            next_id: 0,
+            created: vec![VecDeque::new(); clients],
             creating: vec![None; clients],
-            mostly: PhantomData,
+            profile: PhantomData,
         })
     }
 
-    fn ask(&mut self, crowd: &mut Crowd<T>, first: usize, nth: usize) -> usize {
-        let member = first + nth;
-        let mut drawn = self.rng.below(M::WEIGHTS.iter().sum());
-        let lane = M::WEIGHTS.iter().position(|weight| {
-            let found = drawn < *weight;
-            drawn = drawn.saturating_sub(*weight);
+    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, index: usize) -> usize {
+        let client = first_client + index;
+        let mut sample = self.rng.below(M::WEIGHTS.iter().sum());
+        let kind = M::WEIGHTS.iter().position(|weight| {
+            let found = sample < *weight;
+            sample = sample.saturating_sub(*weight);
             found
         });
-        let lane = lane.expect("below the sum of all");
-        match lane {
+        let kind = kind.expect("below the sum of all");
+        match kind {
             0 => {
-                let dir = format!("{}/dir-{}", self.root, self.rng.below(WIDE));
-                crowd.ask(member, Ask::List { below: &dir, limit: 0, stale: false }, MIX);
+                let dir = format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH));
+                pool.send(client, Request::List { prefix: &dir, limit: 0, stale: false }, TAG_REQUEST);
             }
             1 => {
-                let removed = if self.rng.chance(REMOVE) { self.made[nth].pop_front() } else { None };
+                let removed =
+                    if self.rng.chance(REMOVE_PROBABILITY) { self.created[index].pop_front() } else { None };
                 if let Some(key) = removed {
-                    crowd.ask(member, Ask::Drop(&key), MIX);
+                    pool.send(client, Request::Delete(&key), TAG_REQUEST);
                 } else {
-                    let dir = format!("dir-{}", self.rng.below(WIDE));
-                    let key = self.name(&dir);
-                    crowd.ask(member, Ask::Make { key: &key, ephemeral: false }, MIX);
-                    self.creating[nth] = Some(key);
+                    let dir = format!("dir-{}", self.rng.below(TREE_WIDTH));
+                    let key = self.next_name(&dir);
+                    pool.send(client, Request::Create { key: &key, ephemeral: false }, TAG_REQUEST);
+                    self.creating[index] = Some(key);
                 }
             }
             2 => {
-                let key = self.node();
-                crowd.ask(member, Ask::Put(&key), MIX);
+                let key = self.random_node();
+                pool.send(client, Request::Put(&key), TAG_REQUEST);
             }
-            _ if M::WRITES => {
-                let drawn: Vec<(bool, String)> = (0..2)
+            _ if M::MULTI_WRITES => {
+                let sample: Vec<(bool, String)> = (0..2)
                     .map(|_| match self.rng.chance(0.5) {
-                        true => (true, self.name("multi")),
-                        false => (false, self.node()),
+                        true => (true, self.next_name("multi")),
+                        false => (false, self.random_node()),
                     })
                     .collect();
-                let mut parts: Vec<Part<'_>> = drawn
+                let mut ops: Vec<MultiOp<'_>> = sample
                     .iter()
-                    .map(|(make, key)| if *make { Part::Make(key) } else { Part::Put(key) })
+                    .map(|(is_create, key)| if *is_create { MultiOp::Create(key) } else { MultiOp::Put(key) })
                     .collect();
-                if drawn[0].1 == drawn[1].1 {
-                    parts.truncate(1); // etcd and Consul accept a key once in a transaction.
+                if sample[0].1 == sample[1].1 {
+                    ops.truncate(1); // etcd and Consul reject duplicate keys in a transaction.
                 }
-                crowd.ask(member, Ask::All(&parts), MIX);
+                pool.send(client, Request::Multi(&ops), TAG_REQUEST);
             }
             _ => {
-                let keys: Vec<String> = (0..GETS).map(|_| self.node()).collect();
-                let parts: Vec<Part<'_>> = keys.iter().map(|key| Part::Get(key)).collect();
-                crowd.ask(member, Ask::All(&parts), MIX);
+                let keys: Vec<String> = (0..GETS_PER_MULTI).map(|_| self.random_node()).collect();
+                let ops: Vec<MultiOp<'_>> = keys.iter().map(|key| MultiOp::Get(key)).collect();
+                pool.send(client, Request::Multi(&ops), TAG_REQUEST);
             }
         }
-        lane
+        kind
     }
 
-    fn on_done(&mut self, _: &mut Crowd<T>, _first: usize, nth: usize, code: i32, _value: i64) -> Outcome {
-        if let Some(key) = self.creating[nth].take()
+    fn on_done(
+        &mut self,
+        _: &mut ClientPool<T>,
+        _first_client: usize,
+        index: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
+        if let Some(key) = self.creating[index].take()
             && matches!(code, 0 | NODE_EXISTS)
         {
-            self.made[nth].push_back(key);
+            self.created[index].push_back(key);
         }
-        Outcome::of(code)
+        Outcome::from_code(code)
     }
 }

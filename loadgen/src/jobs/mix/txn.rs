@@ -3,60 +3,71 @@
 
 use quorate_base::Rng;
 
-use super::{MIX, Mix, Outcome};
-use crate::jobs::Party;
-use crate::load::crowd::{Ask, Crowd, Part, Talk};
-use crate::load::run::Trouble;
-use crate::words::Job;
+use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use crate::jobs::JobContext;
+use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
+use crate::load::run::RunError;
+use crate::types::Job;
 
-/// 65,536 at full scale.
+/// The number of keys at small scale. Full scale uses about 65,536.
 const KEYS: u64 = 6_554;
 const KEY_SIZE: usize = 256;
-const LIMIT: u32 = 100;
+const RANGE_LIMIT: u32 = 100;
 
-pub struct Mixed {
+pub struct TxnWorkload {
     root: String,
     rng: Rng,
-    keys: u64,
-    reads: f64,
+    key_count: u64,
+    read_ratio: f64,
 }
 
-impl Mixed {
-    fn key(&self, nth: u64) -> String {
+impl TxnWorkload {
+    fn key(&self, index: u64) -> String {
         let width = KEY_SIZE.saturating_sub(self.root.len() + 5).max(8);
-        format!("{}/txn-{nth:0width$}", self.root)
+        format!("{}/txn-{index:0width$}", self.root)
     }
 }
 
-impl<T: Talk> Mix<T> for Mixed {
-    const LANES: &'static [&'static str] = &["read", "write"];
+impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
+    const OP_NAMES: &'static [&'static str] = &["read", "write"];
 
-    fn prepare(party: &mut Party<'_, T>, first: usize) -> Result<Mixed, Trouble> {
-        let plan = party.plan;
-        let reads = match plan.job {
+    fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<TxnWorkload, RunError> {
+        let plan = ctx.plan;
+        let read_ratio = match plan.job {
             Some(Job::TxnPut) => 0.0,
             _ if plan.reads > 0.0 => plan.reads / 100.0,
             _ => 0.5,
         };
-        let root = party.make_root(first)?;
-        let mix = Mixed { root, rng: Rng::new(plan.seed), keys: plan.scale_up(KEYS), reads };
+        let root = ctx.create_root(first_client)?;
+        let workload =
+            TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(KEYS), read_ratio };
         // Only reads need keys that exist.
-        if reads > 0.0 {
-            party.make_all(first, mix.keys as usize, |nth| mix.key(nth as u64))?;
+        if read_ratio > 0.0 {
+            ctx.create_keys(first_client, workload.key_count as usize, |index| workload.key(index as u64))?;
         }
-        Ok(mix)
+        Ok(workload)
     }
 
-    fn ask(&mut self, crowd: &mut Crowd<T>, first: usize, client: usize) -> usize {
-        let nth = self.rng.below(self.keys);
-        let key = self.key(nth);
-        let (part, lane) =
-            if self.rng.chance(self.reads) { (Part::Page(&key, LIMIT), 0) } else { (Part::Put(&key), 1) };
-        crowd.ask(first + client, Ask::All(&[part]), MIX);
-        lane
+    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, client: usize) -> usize {
+        let index = self.rng.below(self.key_count);
+        let key = self.key(index);
+        let (op, kind) = if self.rng.chance(self.read_ratio) {
+            (MultiOp::Page(&key, RANGE_LIMIT), 0)
+        } else {
+            (MultiOp::Put(&key), 1)
+        };
+        pool.send(first_client + client, Request::Multi(&[op]), TAG_REQUEST);
+        kind
     }
 
-    fn on_done(&mut self, _: &mut Crowd<T>, _first: usize, _nth: usize, code: i32, _value: i64) -> Outcome {
-        Outcome::of(code)
+    fn on_done(
+        &mut self,
+        _: &mut ClientPool<T>,
+        _first_client: usize,
+        _index: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
+        Outcome::from_code(code)
     }
 }

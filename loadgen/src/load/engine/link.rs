@@ -1,62 +1,69 @@
-//! One connection of the loop, and its outstanding operations.
+//! The engine's per-connection state, including the outstanding operations.
 
-use crate::wire::pipe::Pipe;
-use crate::wire::{Kind, Op};
+use crate::wire::pipe::BufferedSocket;
+use crate::wire::{Op, OpKind};
 
+/// Holds one outstanding operation. The slot's index is the tag that the driver returns with the response.
 #[derive(Clone, Copy, Debug)]
 pub struct Slot {
     pub op: Op,
-    pub intended: u64,
-    pub sent: u64,
-    /// When it was sent last. After a refusal it is sent again.
-    pub asked: u64,
+    pub intended_at: u64,
+    pub sent_at: u64,
+    /// The time of the latest send. It differs from `sent_at` if the operation was rejected and retried.
+    pub last_sent_at: u64,
     pub busy: bool,
 }
 
-pub const FREE: Slot =
-    Slot { op: Op { kind: Kind::Read, key: 0, stamp: 0 }, intended: 0, sent: 0, asked: 0, busy: false };
+pub const FREE_SLOT: Slot = Slot {
+    op: Op { kind: OpKind::Read, key: 0, stamp: 0 },
+    intended_at: 0,
+    sent_at: 0,
+    last_sent_at: 0,
+    busy: false,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Down { retry_at: u64 },
     Connecting { since: u64 },
-    Greeting { since: u64 },
+    Handshaking { since: u64 },
     Ready,
 }
 
-/// One connection, across all its reconnects.
+/// A logical connection, which persists across reconnects.
 pub struct Link<D> {
     pub id: u32,
     pub driver: D,
-    pub pipe: Option<Pipe>,
+    pub pipe: Option<BufferedSocket>,
     pub state: State,
     pub server: usize,
-    /// Counts reconnects, so that an event of the old socket is not taken for one of the new.
+    /// Incremented on every connection attempt, so that stale events from an earlier socket can be ignored.
     pub generation: u32,
     pub slots: Vec<Slot>,
-    pub free: Vec<u32>,
-    pub busy: usize,
-    pub in_idle: bool,
-    pub in_dirty: bool,
+    pub free_slots: Vec<u32>,
+    pub in_flight: usize,
+    pub is_in_idle_queue: bool,
+    pub is_dirty: bool,
     pub wants_write: bool,
     pub backoff: u64,
     pub last_send: u64,
-    /// No outstanding operation was sent before this.
-    pub oldest: u64,
+    /// A lower bound on the send times of the outstanding operations.
+    pub oldest_sent_at: u64,
 }
 
 impl<D> Link<D> {
-    /// Looks at the slots only when one of them may have waited for too long.
+    /// Returns whether an outstanding operation has timed out. Scans the slots only if `oldest_sent_at` is older than the
+    /// timeout.
     pub fn is_overdue(&mut self, now: u64, timeout: u64) -> bool {
-        if self.busy == 0 || now.saturating_sub(self.oldest) <= timeout {
+        if self.in_flight == 0 || now.saturating_sub(self.oldest_sent_at) <= timeout {
             return false;
         }
-        let asked = self.slots.iter().filter(|slot| slot.busy).map(|slot| slot.asked);
-        self.oldest = asked.min().unwrap_or(now);
-        now.saturating_sub(self.oldest) > timeout
+        let send_times = self.slots.iter().filter(|slot| slot.busy).map(|slot| slot.last_sent_at);
+        self.oldest_sent_at = send_times.min().unwrap_or(now);
+        now.saturating_sub(self.oldest_sent_at) > timeout
     }
 
-    pub fn is_first_greeting(&self) -> bool {
-        matches!(self.state, State::Greeting { .. }) && self.generation == 1
+    pub fn is_first_handshake(&self) -> bool {
+        matches!(self.state, State::Handshaking { .. }) && self.generation == 1
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the loop against a server that answers from a constant, or with the answers that a test gives it.
+//! Tests the engine against a null server and a scripted server.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -6,56 +6,56 @@ use std::sync::mpsc::channel;
 use std::thread;
 
 use super::*;
-use crate::load::source::List;
+use crate::load::source::OpList;
 use crate::null;
-use crate::wire::Kind;
-use crate::wire::consul::Consul;
-use crate::wire::native::Native;
-use crate::words::{Protocol, ReadMode};
+use crate::types::{Protocol, ReadMode};
+use crate::wire::OpKind;
+use crate::wire::consul::ConsulDriver;
+use crate::wire::native::NativeDriver;
 
-fn shape(protocol: Protocol) -> Arc<Shape> {
-    Arc::new(Shape {
+fn spec(protocol: Protocol) -> Arc<RequestSpec> {
+    Arc::new(RequestSpec {
         protocol,
         prefix: "loadgen/k".into(),
         digits: 8,
         keys: 1000,
         value: vec![b'v'; 8],
         read_mode: ReadMode::Leased,
-        record: Default::default(),
-        checked: false,
+        dns_record_type: Default::default(),
+        records_history: false,
         batch: 1,
-        seen: Default::default(),
-        access: crate::wire::access::Access::default(),
+        seen_revisions: Default::default(),
+        access: crate::wire::access::SecurityConfig::default(),
     })
 }
 
 fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -> Engine<D> {
-    let settings = Settings {
+    let settings = EngineSettings {
         servers: vec![listener.local_addr().expect("bound")],
         tls: None,
         conns,
-        first: 0,
+        first_conn: 0,
         depth: 64,
         timeout: 60 * SECOND,
         stop: Arc::default(),
     };
-    let mut book = Book::new(true, channel().0, Arc::default(), None);
-    book.failures = Some(Vec::new());
-    Engine::new(Clock::start(), settings, &shape(protocol), book).expect("epoll")
+    let mut recorder = Recorder::new(true, channel().0, Arc::default(), None);
+    recorder.failures = Some(Vec::new());
+    Engine::new(Clock::start(), settings, &spec(protocol), recorder).expect("epoll")
 }
 
 /// A source with this many operations, all overdue.
-struct Due(u64);
+struct OverdueSource(u64);
 
-impl Source for Due {
-    const OPEN: bool = true;
+impl Source for OverdueSource {
+    const IS_OPEN_LOOP: bool = true;
 
-    fn next(&mut self, _now: u64) -> Next {
+    fn next(&mut self, _now: u64) -> NextOp {
         if self.0 == 0 {
-            return Next::Dry;
+            return NextOp::Exhausted;
         }
         self.0 -= 1;
-        Next::Op(Op { kind: Kind::Write, key: self.0, stamp: 1 }, 0)
+        NextOp::Op(Op { kind: OpKind::Write, key: self.0, stamp: 1 }, 0)
     }
 }
 
@@ -63,44 +63,46 @@ impl Source for Due {
 #[test]
 fn due_requests_rotate_over_groups_of_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut engine = engine::<Native>(&listener, Protocol::Native, 200);
+    let mut engine = engine::<NativeDriver>(&listener, Protocol::Native, 200);
     thread::spawn(move || null::serve(Protocol::Native, listener, 8, None));
     engine.connect(60 * SECOND).expect("all are greeted");
     engine.set_depth(Some(64));
-    let busy = |engine: &Engine<Native>| engine.links.iter().map(|link| link.busy).collect::<Vec<_>>();
-    let count = |all: &[usize], wanted: usize| all.iter().filter(|busy| **busy == wanted).count();
+    let in_flight =
+        |engine: &Engine<NativeDriver>| engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>();
+    let count =
+        |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
     let now = engine.clock.now();
-    engine.issue(&mut Due(10 * 64), now);
-    let first = busy(&engine);
+    engine.issue(&mut OverdueSource(10 * 64), now);
+    let first = in_flight(&engine);
     assert_eq!((count(&first, 10), count(&first, 0)), (64, 200 - 64), "{first:?}");
     // If few operations are due, each gets its own connection, starting with the longest idle.
-    engine.issue(&mut Due(5), now);
-    let second = busy(&engine);
+    engine.issue(&mut OverdueSource(5), now);
+    let second = in_flight(&engine);
     assert_eq!((count(&second, 10), count(&second, 1)), (64, 5), "{second:?}");
-    // If more are due than `ROW` connections can take, other connections are used as well.
-    engine.issue(&mut Due(70 * 64), now);
+    // If more operations are due than `CONNS_PER_TURN` connections can take, other connections are used as well.
+    engine.issue(&mut OverdueSource(70 * 64), now);
     assert_eq!(engine.outstanding, 80 * 64 + 5);
-    assert!(busy(&engine).iter().all(|busy| *busy <= 64));
-    engine.drive(&mut Due(0), 0, engine.clock.now() + 60 * SECOND).expect("driven");
-    assert_eq!((engine.outstanding, engine.ended()), (0, 80 * 64 + 5));
+    assert!(in_flight(&engine).iter().all(|in_flight| *in_flight <= 64));
+    engine.run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND).expect("driven");
+    assert_eq!((engine.outstanding, engine.finished_ops()), (0, 80 * 64 + 5));
 }
 
-/// Regression: Consul without a leader refuses at once, and a closed loop counted 79,000 errors in seconds.
+/// Regression: Consul without a leader rejects requests immediately, so a closed loop counted 79,000 errors within seconds.
 #[test]
-fn a_no_leader_refusal_is_retried_and_not_counted_as_an_error() {
+fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut engine = engine::<Consul>(&listener, Protocol::Consul, 1);
+    let mut engine = engine::<ConsulDriver>(&listener, Protocol::Consul, 1);
     let server = thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("a guest");
         for (status, body) in
             [(200, "\"\""), (500, "No cluster leader"), (500, "No cluster leader"), (200, "true")]
         {
-            let mut seen = Vec::new();
-            while !seen.windows(4).any(|four| four == b"\r\n\r\n") {
-                let mut some = [0; 1024];
-                let count = stream.read(&mut some).expect("a request");
+            let mut request = Vec::new();
+            while !request.windows(4).any(|window| window == b"\r\n\r\n") {
+                let mut buf = [0; 1024];
+                let count = stream.read(&mut buf).expect("a request");
                 assert!(count > 0, "the client hung up");
-                seen.extend_from_slice(&some[..count]);
+                request.extend_from_slice(&buf[..count]);
             }
             let length = body.len();
             write!(stream, "HTTP/1.1 {status} OK\r\nContent-Length: {length}\r\n\r\n{body}").expect("sent");
@@ -108,13 +110,13 @@ fn a_no_leader_refusal_is_retried_and_not_counted_as_an_error() {
         stream
     });
     engine.connect(60 * SECOND).expect("greeted");
-    let began = engine.clock.now();
-    engine.book.begin(began, (began, u64::MAX));
-    let mut list = List([Op { kind: Kind::Write, key: 1, stamp: 1 }].into_iter());
-    engine.drive(&mut list, u64::MAX, began + 60 * SECOND).expect("driven");
-    assert_eq!((engine.outstanding, engine.ended()), (0, 1));
-    assert!(engine.book.failures.as_ref().is_some_and(Vec::is_empty), "{:?}", engine.book.failures);
-    assert!(engine.clock.now() - began >= 2 * REFUSED_PAUSE, "it waits before it asks again");
-    assert!(engine.trouble().is_some_and(|why| why.contains("500")));
+    let start = engine.clock.now();
+    engine.recorder.begin(start, (start, u64::MAX));
+    let mut source = OpList([Op { kind: OpKind::Write, key: 1, stamp: 1 }].into_iter());
+    engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("driven");
+    assert_eq!((engine.outstanding, engine.finished_ops()), (0, 1));
+    assert!(engine.recorder.failures.as_ref().is_some_and(Vec::is_empty), "{:?}", engine.recorder.failures);
+    assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "it waits before it asks again");
+    assert!(engine.last_error().is_some_and(|error| error.contains("500")));
     drop(server);
 }

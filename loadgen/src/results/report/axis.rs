@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
-use super::tables::number;
+use super::tables::format_number;
 
-/// The space between a drawing's edge and its texts.
+/// The space between the edge of a drawing and its labels.
 pub const MARGIN: f64 = 10.0;
-/// The approximate width of a letter.
-pub const LETTER: f64 = 6.8;
+/// The approximate width of a character.
+pub const CHAR_WIDTH: f64 = 6.8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
@@ -20,15 +20,15 @@ pub struct Axis {
     low: f64,
     high: f64,
     /// The coordinates of `low` and `high` in the drawing.
-    pub from: f64,
-    pub to: f64,
+    pub start: f64,
+    pub end: f64,
 }
 
 impl Axis {
-    pub fn of(scale: Scale, values: impl Iterator<Item = f64>, from: f64, to: f64) -> Option<Axis> {
-        let fits = |value: &f64| value.is_finite() && (scale == Scale::Linear || *value > 0.0);
+    pub fn fit(scale: Scale, values: impl Iterator<Item = f64>, start: f64, end: f64) -> Option<Axis> {
+        let is_plottable = |value: &f64| value.is_finite() && (scale == Scale::Linear || *value > 0.0);
         let (mut low, mut high) = (f64::MAX, f64::MIN);
-        values.filter(fits).for_each(|value| (low, high) = (low.min(value), high.max(value)));
+        values.filter(is_plottable).for_each(|value| (low, high) = (low.min(value), high.max(value)));
         if low > high {
             return None;
         }
@@ -42,15 +42,15 @@ impl Axis {
                 high = 10f64.powf((high * 0.999).log10().ceil()).max(low * 10.0);
             }
         }
-        Some(Axis { scale, low, high, from, to })
+        Some(Axis { scale, low, high, start, end })
     }
 
-    pub fn at(&self, value: f64) -> f64 {
-        let share = match self.scale {
+    pub fn position(&self, value: f64) -> f64 {
+        let fraction = match self.scale {
             Scale::Linear => (value - self.low) / (self.high - self.low),
             Scale::Log => (value.max(self.low) / self.low).log10() / (self.high / self.low).log10(),
         };
-        self.from + share.clamp(0.0, 1.0) * (self.to - self.from)
+        self.start + fraction.clamp(0.0, 1.0) * (self.end - self.start)
     }
 
     fn ticks(&self) -> Vec<f64> {
@@ -60,76 +60,80 @@ impl Axis {
                 (low..=high).map(|power| 10f64.powi(power)).collect()
             }
             Scale::Linear => {
-                let rough = (self.high - self.low) / 5.0;
-                let unit = 10f64.powf(rough.log10().floor());
-                let step = [1.0, 2.0, 5.0, 10.0].map(|of| of * unit).into_iter().find(|step| *step >= rough);
-                let step = step.unwrap_or(rough);
+                let raw_step = (self.high - self.low) / 5.0;
+                let unit = 10f64.powf(raw_step.log10().floor());
+                let step = [1.0, 2.0, 5.0, 10.0]
+                    .map(|factor| factor * unit)
+                    .into_iter()
+                    .find(|step| *step >= raw_step);
+                let step = step.unwrap_or(raw_step);
                 let first = (self.low / step).ceil() as i64;
-                (first..).map(|nth| nth as f64 * step).take_while(|tick| *tick <= self.high).collect()
+                (first..).map(|index| index as f64 * step).take_while(|tick| *tick <= self.high).collect()
             }
         }
     }
 
     /// Draws a horizontal axis at `bottom`, with grid lines up to `top`. Without `ticks` it is labelled with numbers.
-    pub fn draw_across(
+    pub fn draw_horizontal(
         &self,
         name: &str,
         ticks: &[(f64, String)],
         (top, bottom): (f64, f64),
         svg: &mut String,
     ) {
-        let numbers: Vec<_> = self.ticks().into_iter().map(|tick| (tick, short(tick))).collect();
+        let numbers: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
         let ticks = if ticks.is_empty() { &numbers[..] } else { ticks };
-        let mut free = f64::MIN;
-        for (tick, word) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
-            let (at, half) = (self.at(*tick), word.chars().count() as f64 * LETTER / 2.0);
+        let mut free_from = f64::MIN;
+        for (tick, text) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
+            let (pos, half_width) = (self.position(*tick), text.chars().count() as f64 * CHAR_WIDTH / 2.0);
             let _ = writeln!(
                 svg,
-                "<line x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
+                "<line x1=\"{pos:.1}\" x2=\"{pos:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
             );
             // A label that would touch the previous one is left out.
-            if at - half >= free {
-                label((at, bottom + 16.0), "middle", word, svg);
-                free = at + half + 2.0;
+            if pos - half_width >= free_from {
+                draw_label((pos, bottom + 16.0), "middle", text, svg);
+                free_from = pos + half_width + 2.0;
             }
         }
-        label(((self.from + self.to) / 2.0, bottom + 33.0), "middle", name, svg);
+        draw_label(((self.start + self.end) / 2.0, bottom + 33.0), "middle", name, svg);
     }
 
-    /// Draws a horizontal band that the ticks divide.
+    /// Draws the outline of a horizontal band, with a vertical grid line at each tick.
     pub fn draw_band(&self, (top, bottom): (f64, f64), svg: &mut String) {
         let ticks: String =
-            self.ticks().iter().map(|tick| format!("M{:.1} {top}V{bottom}", self.at(*tick))).collect();
-        let (from, to) = (self.from, self.to);
-        let _ = writeln!(svg, "<path d=\"M{from} {top}H{to}M{from} {bottom}H{to}{ticks}\" class=\"grid\"/>");
+            self.ticks().iter().map(|tick| format!("M{:.1} {top}V{bottom}", self.position(*tick))).collect();
+        let (start, end) = (self.start, self.end);
+        let _ =
+            writeln!(svg, "<path d=\"M{start} {top}H{end}M{start} {bottom}H{end}{ticks}\" class=\"grid\"/>");
     }
 
     /// Draws a vertical axis at `left`, with grid lines to `right`, and its name above it.
-    pub fn draw_upwards(&self, name: &str, (left, right): (f64, f64), svg: &mut String) {
+    pub fn draw_vertical(&self, name: &str, (left, right): (f64, f64), svg: &mut String) {
         for tick in self.ticks() {
-            let at = self.at(tick);
+            let pos = self.position(tick);
             let _ = writeln!(
                 svg,
-                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\" class=\"grid\"/>"
+                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{pos:.1}\" y2=\"{pos:.1}\" class=\"grid\"/>"
             );
-            label((left - 6.0, at + 4.0), "end", &short(tick), svg);
+            draw_label((left - 6.0, pos + 4.0), "end", &format_short(tick), svg);
         }
-        label((MARGIN, self.to - 14.0), "start", name, svg);
+        draw_label((MARGIN, self.end - 14.0), "start", name, svg);
     }
 }
 
-fn label((x, y): (f64, f64), anchor: &str, text: &str, svg: &mut String) {
+fn draw_label((x, y): (f64, f64), anchor: &str, text: &str, svg: &mut String) {
     let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>", escape(text));
 }
 
-/// A round number in few letters: 0.1, 1,000, 20k, 1.5M.
-pub fn short(value: f64) -> String {
+/// Formats a tick value compactly, such as 0.1, 1,000, 20k or 1.5M.
+pub fn format_short(value: f64) -> String {
     let (value, unit) = match value {
         1e6.. => (value / 1e6, "M"),
         1e4.. => (value / 1e3, "k"),
         _ => (value, ""),
     };
-    let text = number(value);
+    let text = format_number(value);
     let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
     format!("{text}{unit}")
 }
@@ -144,18 +148,18 @@ mod tests {
 
     #[test]
     fn axes_cover_all_plotted_values() {
-        let axis = Axis::of(Scale::Log, [3.0, 0.0, 4000.0].into_iter(), 0.0, 100.0).expect("values");
+        let axis = Axis::fit(Scale::Log, [3.0, 0.0, 4000.0].into_iter(), 0.0, 100.0).expect("values");
         assert_eq!(axis.ticks(), [1.0, 10.0, 100.0, 1000.0, 10_000.0]);
-        assert!((axis.at(100.0) - 50.0).abs() < 1e-9);
-        let axis = Axis::of(Scale::Linear, [0.0, 87_000.0].into_iter(), 0.0, 100.0).expect("values");
+        assert!((axis.position(100.0) - 50.0).abs() < 1e-9);
+        let axis = Axis::fit(Scale::Linear, [0.0, 87_000.0].into_iter(), 0.0, 100.0).expect("values");
         assert_eq!(axis.ticks(), [0.0, 20_000.0, 40_000.0, 60_000.0, 80_000.0]);
-        assert!(Axis::of(Scale::Log, [0.0].into_iter(), 0.0, 1.0).is_none());
+        assert!(Axis::fit(Scale::Log, [0.0].into_iter(), 0.0, 1.0).is_none());
     }
 
     #[test]
     fn labels_are_short() {
         assert_eq!(
-            [0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(short),
+            [0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(format_short),
             ["0", "0.1", "100", "1,000", "20k", "1.5M"]
         );
     }

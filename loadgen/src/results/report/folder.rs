@@ -1,5 +1,5 @@
-//! A results folder on the disk: `series.json` has what was to be measured and what is claimed,
-//! `runs/WORKLOAD/SYSTEM/ROUND/result.json` the results. All of `runs` may be in `runs.tar.gz`.
+//! Reads a results folder. `series.json` lists the planned measurements and the claims, and
+//! `runs/WORKLOAD/SYSTEM/ROUND/result.json` holds the results. The `runs` directory may be archived as `runs.tar.gz`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// `series.json`, written by the measuring script before it begins.
+/// The contents of `series.json`, which the benchmark script writes before the first run.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Series {
     pub title: String,
@@ -19,7 +19,7 @@ pub struct Series {
     #[serde(default)]
     pub date: String,
     pub command: String,
-    /// In the order of the tables.
+    /// The measured systems, in table order.
     pub systems: Vec<String>,
     pub workloads: Vec<Workload>,
     #[serde(default)]
@@ -30,59 +30,60 @@ pub struct Series {
 pub struct Workload {
     pub name: String,
     pub what: String,
-    /// Its name in `loadgen list`, if figures were published.
+    /// The name of the underlying workload in `loadgen list`, used to look up published results.
     #[serde(default)]
     pub of: String,
-    /// Percentage of reads, for the curves.
+    /// The percentage of reads, used as the x value in sweep charts.
     pub reads: Option<f64>,
-    /// Clients, for the curves.
+    /// The number of clients, used as the x value in sweep charts.
     pub clients: Option<f64>,
 }
 
-/// A target for one figure, or for its ratio to another system's.
+/// A performance target for one metric, or for its ratio between two systems.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Claim {
     pub what: String,
     pub workload: String,
-    /// A field of `result.json`; `/` leads into nested objects.
+    /// The metric's field in `result.json`. A `/` separates the keys of nested objects.
     pub figure: String,
     pub system: String,
-    /// The system to compare with. Absent: the figure itself counts.
+    /// The baseline system. If absent, the target applies to the metric's absolute value.
     pub over: Option<String>,
-    /// The other system's workload, if it is a different one.
+    /// The baseline system's workload, if it differs from `workload`.
     pub over_workload: Option<String>,
     pub over_figure: Option<String>,
     pub least: Option<f64>,
     pub most: Option<f64>,
-    /// No round may exceed this.
+    /// An upper limit that applies to every round.
     pub worst: Option<f64>,
     /// A more ambitious target.
     pub aim: Option<f64>,
-    /// Whether the project's README.md shows it.
+    /// Whether the claim appears in the project's README.md.
     #[serde(default)]
     pub headline: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// Relative to the folder.
+    /// The path of the run's `result.json`, relative to the results folder.
     pub path: String,
-    /// Rounds with the same name were measured next to each other.
+    /// The name of the round. Runs of the same round were measured back to back.
     pub round: String,
     pub result: Value,
 }
 
+/// All runs of one workload on one system.
 #[derive(Clone, Debug)]
 pub struct Cell {
     pub workload: String,
     pub system: String,
     pub runs: Vec<Run>,
-    /// Rounds without figures, and the last line that each has left.
-    pub failed: Vec<(String, String)>,
+    /// The rounds that produced no result, each with the last line of its `failed.txt`.
+    pub failed_rounds: Vec<(String, String)>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct ResultsFolder {
     pub path: PathBuf,
     pub series: Series,
     pub env: Value,
@@ -90,49 +91,54 @@ pub struct Folder {
     pub cells: Vec<Cell>,
     /// The result of `loadgen compare`.
     pub verdicts: Option<Value>,
-    /// Result files that could not be read, with why.
-    pub broken: Vec<String>,
-    packed: Option<Rc<Packed>>,
+    /// Error messages for the result files that could not be read.
+    pub read_errors: Vec<String>,
+    unpacked: Option<Rc<UnpackedArchive>>,
 }
 
-impl Folder {
-    pub fn read(path: &Path) -> Result<Folder, String> {
+impl ResultsFolder {
+    pub fn read(path: &Path) -> Result<ResultsFolder, String> {
         if path.join("result.json").exists() && !path.join("series.json").exists() {
             return Err(format!(
                 "{} is one run's; a report is of a folder with a series.json and runs/, as scripts/bench published and `loadgen compare` make them",
                 path.display()
             ));
         }
-        let series = json(&path.join("series.json"))?;
+        let series = read_json(&path.join("series.json"))?;
         let series: Series = serde_json::from_value(series)
             .map_err(|error| format!("{}: {error}", path.join("series.json").display()))?;
-        let mut folder = Folder {
+        let mut folder = ResultsFolder {
             path: path.to_path_buf(),
-            env: json(&path.join("env.json"))?,
-            versions: json(&path.join("versions.json"))?,
+            env: read_json(&path.join("env.json"))?,
+            versions: read_json(&path.join("versions.json"))?,
             cells: Vec::new(),
-            verdicts: path.join(VERDICTS).exists().then(|| json(&path.join(VERDICTS))).transpose()?,
-            broken: Vec::new(),
-            packed: Packed::open(path)?.map(Rc::new),
+            verdicts: path
+                .join(VERDICTS_FILE)
+                .exists()
+                .then(|| read_json(&path.join(VERDICTS_FILE)))
+                .transpose()?,
+            read_errors: Vec::new(),
+            unpacked: UnpackedArchive::open(path)?.map(Rc::new),
             series,
         };
-        let path = folder.file("");
+        let path = folder.file_path("");
         for workload in &folder.series.workloads {
             for system in &folder.series.systems {
-                let below = format!("runs/{}/{system}", workload.name);
+                let relative = format!("runs/{}/{system}", workload.name);
                 let (workload, system) = (workload.name.clone(), system.clone());
-                let mut cell = Cell { workload, system, runs: Vec::new(), failed: Vec::new() };
-                for round in names(&path.join(&below)) {
-                    let file = format!("{below}/{round}/result.json");
-                    match json(&path.join(&file)) {
+                let mut cell = Cell { workload, system, runs: Vec::new(), failed_rounds: Vec::new() };
+                for round in list_dir(&path.join(&relative)) {
+                    let file = format!("{relative}/{round}/result.json");
+                    match read_json(&path.join(&file)) {
                         Ok(result) => cell.runs.push(Run { path: file, round, result }),
-                        Err(why) if path.join(&file).exists() => folder.broken.push(why),
-                        // The run has begun and never ended. It counts as failed only if it has left a reason.
+                        Err(message) if path.join(&file).exists() => folder.read_errors.push(message),
+                        // The run started but never finished. It counts as failed only if it left a `failed.txt`.
                         Err(_) => {
-                            let words = fs::read_to_string(path.join(&below).join(&round).join("failed.txt"));
-                            let last =
-                                words.ok().and_then(|words| Some(words.trim().lines().last()?.to_string()));
-                            cell.failed.extend(last.map(|last| (round, last)));
+                            let log =
+                                fs::read_to_string(path.join(&relative).join(&round).join("failed.txt"));
+                            let last_line =
+                                log.ok().and_then(|log| Some(log.trim().lines().last()?.to_string()));
+                            cell.failed_rounds.extend(last_line.map(|last_line| (round, last_line)));
                         }
                     }
                 }
@@ -142,14 +148,15 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Where a file below `runs` can be read, even if the folder has only the archive.
-    pub fn file(&self, below: &str) -> PathBuf {
-        self.packed.as_ref().map_or(&self.path, |packed| &packed.0).join(below)
+    /// Resolves a path below `runs`, using the unpacked archive if necessary.
+    pub fn file_path(&self, relative: &str) -> PathBuf {
+        self.unpacked.as_ref().map_or(&self.path, |unpacked| &unpacked.0).join(relative)
     }
 
-    /// Reads a percentile file. Each point says that one in x samples took y milliseconds or more.
-    pub fn spectrum(&self, run: &Run, lane: &str) -> Vec<(f64, f64)> {
-        let text = fs::read_to_string(self.file(&run.spectrum(lane))).unwrap_or_default();
+    /// Reads a run's percentile distribution (its spectrum). A point (x, y) means that one in x samples took at least y
+    /// milliseconds.
+    pub fn spectrum(&self, run: &Run, op_name: &str) -> Vec<(f64, f64)> {
+        let text = fs::read_to_string(self.file_path(&run.spectrum_path(op_name))).unwrap_or_default();
         text.lines()
             .filter(|line| !line.starts_with('#'))
             .filter_map(|line| {
@@ -166,97 +173,98 @@ impl Folder {
 }
 
 /// The file with the verdicts of a comparison.
-pub const VERDICTS: &str = "compare.json";
-/// Noise runs (A/A) are stored beside the rounds, and count towards no median. Two of them are a pair; a single one
-/// belongs to round 1.
-pub const NOISE: [&str; 2] = ["noise-1", "noise-2"];
+pub const VERDICTS_FILE: &str = "compare.json";
+/// The round names of the A/A runs that estimate noise. They are excluded from medians. If only one exists, it is paired with
+/// round 1.
+pub const NOISE_ROUNDS: [&str; 2] = ["noise-1", "noise-2"];
 
 impl Cell {
     pub fn rounds(&self) -> impl Iterator<Item = &Run> {
-        self.runs.iter().filter(|run| !NOISE.contains(&run.round.as_str()))
+        self.runs.iter().filter(|run| !NOISE_ROUNDS.contains(&run.round.as_str()))
     }
 
-    pub fn figures(&self, name: &str) -> Vec<f64> {
-        self.rounds().filter_map(|run| run.figure(name)).collect()
+    pub fn metric_values(&self, name: &str) -> Vec<f64> {
+        self.rounds().filter_map(|run| run.metric(name)).collect()
     }
 }
 
 impl Run {
-    /// The percentile file of a lane, relative to the folder.
-    pub fn spectrum(&self, lane: &str) -> String {
-        format!("{}lat-{lane}.hgrm", self.path.trim_end_matches("result.json"))
+    /// The path of the percentile file for `op_name`, relative to the results folder.
+    pub fn spectrum_path(&self, op_name: &str) -> String {
+        format!("{}lat-{op_name}.hgrm", self.path.trim_end_matches("result.json"))
     }
 
-    pub fn figure(&self, name: &str) -> Option<f64> {
+    pub fn metric(&self, name: &str) -> Option<f64> {
         name.split('/').try_fold(&self.result, |value, part| value.get(part))?.as_f64()
     }
 }
 
-/// Raw files from an archive, unpacked for as long as their folder is in use.
+/// A temporary directory with the contents of `runs.tar.gz`. It is removed on drop.
 #[derive(Debug)]
-struct Packed(PathBuf);
+struct UnpackedArchive(PathBuf);
 
-impl Packed {
-    fn open(path: &Path) -> Result<Option<Packed>, String> {
+impl UnpackedArchive {
+    fn open(path: &Path) -> Result<Option<UnpackedArchive>, String> {
         let archive = path.join("runs.tar.gz");
         if path.join("runs").exists() || !archive.exists() {
             return Ok(None);
         }
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let nth = COUNT.fetch_add(1, Ordering::Relaxed);
-        let packed =
-            Packed(std::env::temp_dir().join(format!("loadgen-report-{}-{nth}", std::process::id())));
-        let local = |why: String| format!("{}: {why}", archive.display());
-        fs::create_dir_all(&packed.0).map_err(|error| local(error.to_string()))?;
-        let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&packed.0).status();
+        let index = COUNT.fetch_add(1, Ordering::Relaxed);
+        let unpacked = UnpackedArchive(
+            std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())),
+        );
+        let archive_error = |message: String| format!("{}: {message}", archive.display());
+        fs::create_dir_all(&unpacked.0).map_err(|error| archive_error(error.to_string()))?;
+        let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked.0).status();
         match tar {
-            Ok(status) if status.success() => Ok(Some(packed)),
-            Ok(status) => Err(local(format!("tar cannot unpack it ({status})"))),
-            Err(error) => Err(local(format!("it takes `tar` to read it: {error}"))),
+            Ok(status) if status.success() => Ok(Some(unpacked)),
+            Ok(status) => Err(archive_error(format!("tar cannot unpack it ({status})"))),
+            Err(error) => Err(archive_error(format!("it takes `tar` to read it: {error}"))),
         }
     }
 }
 
-impl Drop for Packed {
+impl Drop for UnpackedArchive {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 /// The sorted names in a directory.
-pub fn names(dir: &Path) -> Vec<String> {
-    let Ok(list) = fs::read_dir(dir) else { return Vec::new() };
+pub fn list_dir(dir: &Path) -> Vec<String> {
+    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let mut names: Vec<String> =
-        list.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort();
     names
 }
 
-pub fn json(path: &Path) -> Result<Value, String> {
+pub fn read_json(path: &Path) -> Result<Value, String> {
     let name = path.display();
     let text = fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
     serde_json::from_str(&text)
         .map_err(|error| format!("{name} is corrupt: {error}; move it away and measure that row again"))
 }
 
-/// Median, least and greatest.
+/// The median, minimum and maximum of a set of values.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Spread {
+pub struct Summary {
     pub median: f64,
     pub min: f64,
     pub max: f64,
 }
 
-impl Spread {
-    pub fn of(values: &[f64]) -> Option<Spread> {
+impl Summary {
+    pub fn from_values(values: &[f64]) -> Option<Summary> {
         let mut values = values.to_vec();
         values.sort_by(f64::total_cmp);
         let middle = values.len() / 2;
         let median = match values.len() {
             0 => return None,
-            odd if odd % 2 == 1 => values[middle],
+            len if len % 2 == 1 => values[middle],
             _ => (values[middle - 1] + values[middle]) / 2.0,
         };
-        Some(Spread { median, min: values[0], max: values[values.len() - 1] })
+        Some(Summary { median, min: values[0], max: values[values.len() - 1] })
     }
 }

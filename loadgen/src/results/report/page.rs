@@ -1,10 +1,10 @@
-//! A folder's report.html, which needs no other file; and its plots as separate files.
+//! Generates a folder's self-contained report.html, and its plots as separate SVG files.
 
 use std::fmt::Write;
 
 use super::axis::{Scale, escape};
-use super::folder::{Cell, Folder, Spread};
-use super::plot::{self, Chart, Line, Look, bars, colour};
+use super::folder::{Cell, ResultsFolder, Summary};
+use super::plot::{self, Chart, Line, LineStyle, bar_chart, colour};
 use super::tables;
 use crate::plan::workload;
 
@@ -15,40 +15,42 @@ td,th{border:1px solid #ddd;padding:3px 8px;text-align:right}td:first-child,th:f
 .plots{display:grid;grid-template-columns:repeat(auto-fill,minmax(480px,1fr));gap:1em}\
 figure{margin:0}figcaption{font-weight:600}svg{width:100%}";
 
-/// A caption, and its plot.
+/// A caption and the SVG of its plot.
 type Figure = (String, String);
 
-fn sections(folder: &Folder) -> Vec<(&'static str, Vec<Figure>)> {
-    let all = vec![
-        ("Read share", ratios(folder)),
-        ("Latency against load", loads(folder)),
-        ("Clients", sweeps(folder)),
-        ("CPU of the servers for each operation", costs(folder)),
-        ("Percentile spectra", spectra(folder)),
-        ("Over time", times(folder)),
+fn sections(folder: &ResultsFolder) -> Vec<(&'static str, Vec<Figure>)> {
+    let sections = vec![
+        ("Read share", read_ratio_charts(folder)),
+        ("Latency against load", latency_load_charts(folder)),
+        ("Clients", client_sweep_charts(folder)),
+        ("CPU of the servers for each operation", cpu_cost_charts(folder)),
+        ("Percentile spectra", percentile_charts(folder)),
+        ("Over time", time_series_charts(folder)),
     ];
-    all.into_iter().filter(|(_, figures)| !figures.is_empty()).collect()
+    sections.into_iter().filter(|(_, figures)| !figures.is_empty()).collect()
 }
 
 /// File names and contents of the plots.
-pub fn plots(folder: &Folder) -> Vec<(String, String)> {
+pub fn plots(folder: &ResultsFolder) -> Vec<(String, String)> {
     let slug = |text: &str| {
-        let plain =
-            |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '-' };
-        let words = text.chars().map(plain).collect::<String>();
+        let to_slug_char = |ch: char| if ch.is_ascii_alphanumeric() { ch.to_ascii_lowercase() } else { '-' };
+        let words = text.chars().map(to_slug_char).collect::<String>();
         words.split('-').filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-")
     };
     let file = |heading: &str, (caption, svg): &Figure| {
         (
             format!("{}-{}.svg", slug(heading), slug(caption)),
-            plot::alone(svg, &format!("{heading}: {caption}")),
+            plot::standalone_svg(svg, &format!("{heading}: {caption}")),
         )
     };
     let sections = sections(folder);
-    sections.iter().flat_map(|(heading, all)| all.iter().map(|one| file(heading, one))).collect()
+    sections
+        .iter()
+        .flat_map(|(heading, figures)| figures.iter().map(|figure| file(heading, figure)))
+        .collect()
 }
 
-pub fn html(folder: &Folder) -> String {
+pub fn html(folder: &ResultsFolder) -> String {
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{title}</title>\
          <style>{STYLE}{PLOTS}</style></head><body>\n<h1>{title}</h1>\n",
@@ -56,16 +58,16 @@ pub fn html(folder: &Folder) -> String {
         PLOTS = plot::STYLE,
     );
     for (heading, figures) in sections(folder) {
-        let _ = write!(page, "<h2>{heading}</h2>\n<div class=\"plots\">\n{}</div>\n", section(&figures));
+        let _ = write!(page, "<h2>{heading}</h2>\n<div class=\"plots\">\n{}</div>\n", figures_html(&figures));
     }
     page.push_str("<h2>Tables</h2>\n");
-    page.push_str(&markdown(&tables::readme(folder)));
+    page.push_str(&markdown_to_html(&tables::readme(folder)));
     page.push_str("</body></html>\n");
     page
 }
 
-/// Published points of a curve over the share of reads (three servers).
-fn points(name: &str) -> &'static [(f64, f64)] {
+/// The published results for three servers, as (read percentage, operations per second).
+fn published_points(name: &str) -> &'static [(f64, f64)] {
     match name {
         "zk10-ratio" => &[(0.0, 21_000.0), (100.0, 87_000.0)],
         "zkdoc-ratio" => &[(0.0, 23_000.0), (50.0, 41_000.0), (75.0, 60_000.0), (100.0, 88_000.0)],
@@ -73,14 +75,14 @@ fn points(name: &str) -> &'static [(f64, f64)] {
     }
 }
 
-fn section(figures: &[Figure]) -> String {
+fn figures_html(figures: &[Figure]) -> String {
     figures.iter().fold(String::new(), |mut text, (caption, svg)| {
         let _ = writeln!(text, "<figure><figcaption>{}</figcaption>{svg}</figure>", escape(caption));
         text
     })
 }
 
-fn system_colour(folder: &Folder, system: &str) -> &'static str {
+fn system_colour(folder: &ResultsFolder, system: &str) -> &'static str {
     colour(folder.series.systems.iter().position(|name| name == system).unwrap_or(0))
 }
 
@@ -89,17 +91,17 @@ fn chart(x: (&'static str, Scale), y: (&'static str, Scale)) -> Chart {
 }
 
 fn median(cell: &Cell, field: &str) -> Option<f64> {
-    Spread::of(&cell.figures(field)).map(|spread| spread.median)
+    Summary::from_values(&cell.metric_values(field)).map(|summary| summary.median)
 }
 
-/// Workloads of one family differ in a number only. Returns each family with its members.
+/// Groups the workloads that differ only in `parameter` into families. Returns each family's name and members.
 fn families(
-    folder: &Folder,
-    of: impl Fn(&super::folder::Workload) -> Option<f64>,
+    folder: &ResultsFolder,
+    parameter: impl Fn(&super::folder::Workload) -> Option<f64>,
 ) -> Vec<(&str, Vec<(&str, f64)>)> {
     let mut families: Vec<(&str, Vec<(&str, f64)>)> = Vec::new();
     for workload in &folder.series.workloads {
-        let Some(value) = of(workload) else { continue };
+        let Some(value) = parameter(workload) else { continue };
         match families.iter_mut().find(|(name, _)| *name == workload.of) {
             Some((_, members)) => members.push((&workload.name, value)),
             None => families.push((&workload.of, vec![(&workload.name, value)])),
@@ -109,34 +111,42 @@ fn families(
     families
 }
 
-fn curves(folder: &Folder, members: &[(&str, f64)], field: &str) -> Vec<Line> {
+fn curves(folder: &ResultsFolder, members: &[(&str, f64)], field: &str) -> Vec<Line> {
     let line = |system: &String| {
         let mut points: Vec<(f64, f64)> = members
             .iter()
             .filter_map(|(name, x)| Some((*x, median(folder.cell(name, system)?, field)?)))
             .collect();
         points.sort_by(|a, b| a.0.total_cmp(&b.0));
-        Line { name: system.clone(), colour: system_colour(folder, system), points, look: Look::Solid }
+        Line {
+            name: system.clone(),
+            colour: system_colour(folder, system),
+            points,
+            line_style: LineStyle::Solid,
+        }
     };
     folder.series.systems.iter().map(line).filter(|line| !line.points.is_empty()).collect()
 }
 
-fn ratios(folder: &Folder) -> Vec<Figure> {
+fn read_ratio_charts(folder: &ResultsFolder) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (family, members) in families(folder, |workload| workload.reads) {
         let mut chart = chart(("reads, %", Scale::Linear), ("ops/s", Scale::Log));
         chart.lines = curves(folder, &members, "ops_per_s");
-        let points = points(family).to_vec();
+        let points = published_points(family).to_vec();
         if !points.is_empty() && !chart.lines.is_empty() {
-            let name = format!("published: {}", workload::published(family).map_or("", |known| known.source));
-            chart.lines.push(Line { name, colour: "#000", points, look: Look::Marks });
+            let name = format!(
+                "published: {}",
+                workload::find_published(family).map_or("", |published| published.source)
+            );
+            chart.lines.push(Line { name, colour: "#000", points, line_style: LineStyle::Points });
         }
         figures.extend(chart.svg().map(|svg| (family.to_string(), svg)));
     }
     figures
 }
 
-fn sweeps(folder: &Folder) -> Vec<Figure> {
+fn client_sweep_charts(folder: &ResultsFolder) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (family, members) in families(folder, |workload| workload.clients) {
         for (field, label, scale) in [
@@ -152,40 +162,50 @@ fn sweeps(folder: &Folder) -> Vec<Figure> {
     figures
 }
 
-/// The p99 of every row at its rate: one point a row, open loops joined to a curve.
-fn loads(folder: &Folder) -> Vec<Figure> {
-    let mut all = chart(("ops/s", Scale::Log), ("p99, us", Scale::Log));
+/// Plots p99 latency against throughput, with one point per workload and system. Open-loop points are joined into a curve.
+fn latency_load_charts(folder: &ResultsFolder) -> Vec<Figure> {
+    let mut load_chart = chart(("ops/s", Scale::Log), ("p99, us", Scale::Log));
     for system in &folder.series.systems {
         let cells = folder.cells.iter().filter(|cell| &cell.system == system);
-        let (mut open, mut closed) = (Vec::new(), Vec::new());
+        let (mut open_loop, mut closed_loop) = (Vec::new(), Vec::new());
         for cell in cells {
             let steps = cell.rounds().next().and_then(|run| run.result["steps"].as_array());
             for step in steps.into_iter().flatten() {
                 if let (Some(rate), Some(p99)) = (step["rate"].as_f64(), step["result"]["p99_us"].as_f64()) {
-                    open.push((rate, p99)); // From a ladder.
+                    open_loop.push((rate, p99)); // A step of a `--ladder` run.
                 }
             }
             let (Some(ops), Some(p99)) = (median(cell, "ops_per_s"), median(cell, "p99_us")) else {
                 continue;
             };
-            let is_open = cell.rounds().any(|run| run.figure("plan/rate").is_some_and(|rate| rate > 0.0));
-            if is_open { open.push((ops, p99)) } else { closed.push((ops, p99)) }
+            let is_open = cell.rounds().any(|run| run.metric("plan/rate").is_some_and(|rate| rate > 0.0));
+            if is_open { open_loop.push((ops, p99)) } else { closed_loop.push((ops, p99)) }
         }
-        open.sort_by(|a, b| a.0.total_cmp(&b.0));
+        open_loop.sort_by(|a, b| a.0.total_cmp(&b.0));
         let colour = system_colour(folder, system);
-        if open.len() > 1 {
+        if open_loop.len() > 1 {
             let name = format!("{system}, open loop");
-            all.lines.push(Line { name, colour, points: open.split_off(0), look: Look::Solid });
+            load_chart.lines.push(Line {
+                name,
+                colour,
+                points: open_loop.split_off(0),
+                line_style: LineStyle::Solid,
+            });
         }
-        closed.append(&mut open);
-        if !closed.is_empty() {
-            all.lines.push(Line { name: system.clone(), colour, points: closed, look: Look::Marks });
+        closed_loop.append(&mut open_loop);
+        if !closed_loop.is_empty() {
+            load_chart.lines.push(Line {
+                name: system.clone(),
+                colour,
+                points: closed_loop,
+                line_style: LineStyle::Points,
+            });
         }
     }
-    all.svg().map(|svg| ("each row's p99 at its rate".to_string(), svg)).into_iter().collect()
+    load_chart.svg().map(|svg| ("each row's p99 at its rate".to_string(), svg)).into_iter().collect()
 }
 
-fn costs(folder: &Folder) -> Vec<Figure> {
+fn cpu_cost_charts(folder: &ResultsFolder) -> Vec<Figure> {
     let mut figures = Vec::new();
     for workload in &folder.series.workloads {
         let row = |system: &String| {
@@ -194,33 +214,39 @@ fn costs(folder: &Folder) -> Vec<Figure> {
         };
         let rows: Vec<_> = folder.series.systems.iter().filter_map(row).collect();
         if rows.len() > 1 {
-            figures.push((workload.name.clone(), bars(&rows, "us")));
+            figures.push((workload.name.clone(), bar_chart(&rows, "us")));
         }
     }
     figures
 }
 
-fn spectra(folder: &Folder) -> Vec<Figure> {
+fn percentile_charts(folder: &ResultsFolder) -> Vec<Figure> {
     let mut figures = Vec::new();
     for workload in &folder.series.workloads {
-        for lane in ["read", "write", "job"] {
+        for op_name in ["read", "write", "job"] {
             let mut chart = chart(("percentile", Scale::Log), ("ms", Scale::Log));
-            chart.ticks = plot::percentiles();
+            chart.ticks = plot::percentile_ticks();
             for system in &folder.series.systems {
                 let run = folder.cell(&workload.name, system).and_then(|cell| cell.rounds().next());
-                let points = run.map(|run| folder.spectrum(run, lane)).unwrap_or_default();
+                let points = run.map(|run| folder.spectrum(run, op_name)).unwrap_or_default();
                 if !points.is_empty() {
                     let colour = system_colour(folder, system);
-                    chart.lines.push(Line { name: system.clone(), colour, points, look: Look::Solid });
+                    chart.lines.push(Line {
+                        name: system.clone(),
+                        colour,
+                        points,
+                        line_style: LineStyle::Solid,
+                    });
                 }
             }
-            figures.extend(chart.svg().map(|svg| (format!("{}, {lane}, first round", workload.name), svg)));
+            figures
+                .extend(chart.svg().map(|svg| (format!("{}, {op_name}, first round", workload.name), svg)));
         }
     }
     figures
 }
 
-fn times(folder: &Folder) -> Vec<Figure> {
+fn time_series_charts(folder: &ResultsFolder) -> Vec<Figure> {
     let mut figures = Vec::new();
     for workload in &folder.series.workloads {
         let mut chart = chart(("s", Scale::Linear), ("ops/s", Scale::Linear));
@@ -229,27 +255,30 @@ fn times(folder: &Folder) -> Vec<Figure> {
             let Some(run) = folder.cell(&workload.name, system).and_then(|cell| cell.rounds().next()) else {
                 continue;
             };
-            let second =
+            let to_point =
                 |value: &serde_json::Value| Some((value["second"].as_f64()? + 0.5, value["ops"].as_f64()?));
             let points: Vec<(f64, f64)> =
-                run.result["series"].as_array().into_iter().flatten().filter_map(second).collect();
+                run.result["series"].as_array().into_iter().flatten().filter_map(to_point).collect();
             if points.len() > 2 {
                 let colour = system_colour(folder, system);
-                chart.lines.push(Line { name: system.clone(), colour, points, look: Look::Solid });
+                chart.lines.push(Line { name: system.clone(), colour, points, line_style: LineStyle::Solid });
             }
-            if let Some(at) = run.figure("fault/at_s") {
-                let what = run.result["fault"]["what"].as_str().unwrap_or("fault");
-                events.push((at, what, system));
+            if let Some(time) = run.metric("fault/at_s") {
+                let fault = run.result["fault"]["what"].as_str().unwrap_or("fault");
+                events.push((time, fault, system));
             }
         }
-        // A single mark if all systems had the same fault at the same time.
-        let alike = events.iter().all(|(at, what, _)| *what == events[0].1 && (at - events[0].0).abs() < 0.2);
-        let word = |(at, what, system): &(f64, &str, &str)| (*at, format!("{what} ({system})"));
-        chart.events = match alike {
-            true => events.first().map(|(at, what, _)| (*at, (*what).to_string())).into_iter().collect(),
-            false => events.iter().map(word).collect(),
+        // Draw a single marker if all systems had the same fault at the same time.
+        let all_same =
+            events.iter().all(|(time, fault, _)| *fault == events[0].1 && (time - events[0].0).abs() < 0.2);
+        let to_label = |(time, fault, system): &(f64, &str, &str)| (*time, format!("{fault} ({system})"));
+        chart.events = match all_same {
+            true => {
+                events.first().map(|(time, fault, _)| (*time, (*fault).to_string())).into_iter().collect()
+            }
+            false => events.iter().map(to_label).collect(),
         };
-        // For steady loads the tables say enough.
+        // Skip steady closed-loop workloads, for which the tables suffice.
         if !chart.events.is_empty() || workload.name.contains("open") {
             figures.extend(chart.svg().map(|svg| (format!("{}, first round", workload.name), svg)));
         }
@@ -257,8 +286,8 @@ fn times(folder: &Folder) -> Vec<Figure> {
     figures
 }
 
-/// Converts the part of Markdown that the tables use.
-fn markdown(text: &str) -> String {
+/// Converts the subset of Markdown that the tables use to HTML.
+fn markdown_to_html(text: &str) -> String {
     let mut html = String::new();
     let mut in_table = false;
     for line in text.lines() {
@@ -268,7 +297,7 @@ fn markdown(text: &str) -> String {
             in_table = false;
         }
         if is_row {
-            if line.chars().all(|letter| matches!(letter, '|' | '-' | ':')) {
+            if line.chars().all(|ch| matches!(ch, '|' | '-' | ':')) {
                 continue;
             }
             let tag = if in_table { "td" } else { "th" };
@@ -278,15 +307,15 @@ fn markdown(text: &str) -> String {
             }
             html.push_str("<tr>");
             for cell in line.trim_matches('|').split('|') {
-                let _ = write!(html, "<{tag}>{}</{tag}>", inline(cell.trim()));
+                let _ = write!(html, "<{tag}>{}</{tag}>", inline_to_html(cell.trim()));
             }
             html.push_str("</tr>\n");
         } else if let Some(rest) = line.strip_prefix("### ") {
-            let _ = writeln!(html, "<h3>{}</h3>", inline(rest));
+            let _ = writeln!(html, "<h3>{}</h3>", inline_to_html(rest));
         } else if let Some(rest) = line.strip_prefix("## ") {
-            let _ = writeln!(html, "<h2>{}</h2>", inline(rest));
+            let _ = writeln!(html, "<h2>{}</h2>", inline_to_html(rest));
         } else if !line.is_empty() && !line.starts_with("# ") {
-            let _ = writeln!(html, "<p>{}</p>", inline(line));
+            let _ = writeln!(html, "<p>{}</p>", inline_to_html(line));
         }
     }
     if in_table {
@@ -295,17 +324,17 @@ fn markdown(text: &str) -> String {
     html
 }
 
-pub fn inline(text: &str) -> String {
+pub fn inline_to_html(text: &str) -> String {
     let escaped = escape(text);
-    let pairs = |text: &str, mark: &str, tag: &str| {
-        let mut parts = text.split(mark);
+    let wrap_pairs = |text: &str, delimiter: &str, tag: &str| {
+        let mut parts = text.split(delimiter);
         let mut out = parts.next().unwrap_or_default().to_string();
-        for (nth, part) in parts.enumerate() {
-            let _ = write!(out, "<{}{tag}>{part}", if nth % 2 == 0 { "" } else { "/" });
+        for (index, part) in parts.enumerate() {
+            let _ = write!(out, "<{}{tag}>{part}", if index % 2 == 0 { "" } else { "/" });
         }
         out
     };
-    pairs(&pairs(&escaped, "**", "b"), "`", "code")
+    wrap_pairs(&wrap_pairs(&escaped, "**", "b"), "`", "code")
 }
 
 #[cfg(test)]
@@ -329,12 +358,12 @@ mod tests {
             r#"{"title":"T","command":"c","systems":["a","b"],"workloads":[{"name":"failover-kill","what":"x"}]}"#,
         );
         let seconds = r#"[{"second":0,"ops":5},{"second":1,"ops":0},{"second":2,"ops":5}]"#;
-        for (system, at) in [("a", 1.0), ("b", 1.001)] {
-            let fault = format!(r#"{{"at_s":{at},"what":"kill"}}"#);
+        for (system, time) in [("a", 1.0), ("b", 1.001)] {
+            let fault = format!(r#"{{"at_s":{time},"what":"kill"}}"#);
             let result = format!(r#"{{"ops_per_s":9,"p99_us":7,"series":{seconds},"fault":{fault}}}"#);
             write(&format!("runs/failover-kill/{system}/1/result.json"), &result);
         }
-        let folder = Folder::read(dir.path()).expect("whole");
+        let folder = ResultsFolder::read(dir.path()).expect("whole");
         let plots = plots(&folder);
         let names: Vec<&str> = plots.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(
@@ -348,8 +377,8 @@ mod tests {
     }
 
     #[test]
-    fn markdown_becomes_tables_and_words() {
-        let html = markdown("# T\n\n## A\n| x | y |\n|---|---:|\n| **a** | `b` |\n\nend <");
+    fn markdown_converts_to_html() {
+        let html = markdown_to_html("# T\n\n## A\n| x | y |\n|---|---:|\n| **a** | `b` |\n\nend <");
         assert_eq!(
             html,
             "<h2>A</h2>\n<table>\n<tr><th>x</th><th>y</th></tr>\n<tr><td><b>a</b></td><td><code>b</code></td></tr>\n\

@@ -4,10 +4,10 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use super::folder::{Cell, Claim, Folder, NOISE, Spread};
+use super::folder::{Cell, Claim, NOISE_ROUNDS, ResultsFolder, Summary};
 use crate::plan::workload;
 
-/// Columns, shown if any run has the figure: field, heading, divisor.
+/// The table columns, as (field, heading, divisor). A column is shown only if some run has that metric.
 const COLUMNS: [(&str, &str, f64); 34] = [
     ("ops_per_s", "ops/s", 1.0),
     ("p50_us", "p50 us", 1.0),
@@ -45,10 +45,12 @@ const COLUMNS: [(&str, &str, f64); 34] = [
     ("ceiling/ops_per_s", "client's ceiling ops/s", 1.0),
 ];
 
-pub fn readme(folder: &Folder) -> String {
+pub fn readme(folder: &ResultsFolder) -> String {
     let series = &folder.series;
     let mut text = format!("# {}\n\n", series.title);
-    for paragraph in [series.about.as_str(), &machine(&folder.env), &versions(&folder.versions)] {
+    for paragraph in
+        [series.about.as_str(), &describe_machine(&folder.env), &format_versions(&folder.versions)]
+    {
         if !paragraph.is_empty() {
             let _ = writeln!(text, "{paragraph}\n");
         }
@@ -63,58 +65,62 @@ pub fn readme(folder: &Folder) -> String {
     );
     if !series.claims.is_empty() {
         text.push_str("## Wanted and measured\n\n");
-        text.push_str(&claims(folder));
+        text.push_str(&claims_table(folder));
         text.push('\n');
     }
-    if let Some(found) = &folder.verdicts {
+    if let Some(comparison) = &folder.verdicts {
         text.push_str("## A over B\n\n");
-        text.push_str(&verdicts(found));
+        text.push_str(&verdicts_table(comparison));
         text.push('\n');
     }
     text.push_str("## Rows\n\n");
     text.push_str(LEGEND);
-    if folder.cells.iter().any(|cell| marks(cell).contains(BEHIND)) {
+    if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_BEHIND)) {
         text.push_str("Mark `b`: an open loop whose servers did less than it asked for; latencies are of a queue that grows.\n");
     }
     if folder.cells.iter().any(|cell| cell.rounds().any(|run| run.result["stolen_percent"].is_number())) {
-        text.push_str(STOLEN);
+        text.push_str(STEAL_NOTE);
     }
-    let mut left_out = Vec::new();
+    let mut unmeasured = Vec::new();
     for workload in &series.workloads {
-        let cells: Vec<&Cell> = tried(folder, &workload.name).collect();
+        let cells: Vec<&Cell> = cells_with_runs(folder, &workload.name).collect();
         if cells.is_empty() {
-            left_out.push(workload.name.as_str());
+            unmeasured.push(workload.name.as_str());
             continue;
         }
         let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.what);
-        if let Some(known) = workload::published(&workload.of) {
-            let _ = writeln!(text, "Published: {} ({}).", known.published, known.source);
+        if let Some(entry) = workload::find_published(&workload.of) {
+            let _ = writeln!(text, "Published: {} ({}).", entry.published, entry.source);
         }
         text.push('\n');
-        text.push_str(&table(&cells));
+        text.push_str(&format_table(&cells));
         for cell in cells {
-            for (round, last) in &cell.failed {
-                let _ =
-                    writeln!(text, "\n{}, round {round}: failed, `{}`.", cell.system, last.replace('`', "'"));
+            for (round, last_line) in &cell.failed_rounds {
+                let _ = writeln!(
+                    text,
+                    "\n{}, round {round}: failed, `{}`.",
+                    cell.system,
+                    last_line.replace('`', "'")
+                );
             }
         }
     }
-    if !left_out.is_empty() {
-        let _ = writeln!(text, "\nNot measured in this folder: {}.", left_out.join(", "));
+    if !unmeasured.is_empty() {
+        let _ = writeln!(text, "\nNot measured in this folder: {}.", unmeasured.join(", "));
     }
-    if !folder.broken.is_empty() {
+    if !folder.read_errors.is_empty() {
         text.push_str("\n## Files that could not be read\n\n");
-        folder.broken.iter().for_each(|why| {
-            let _ = writeln!(text, "- {}", why.replace(&format!("{}/", folder.path.display()), ""));
+        folder.read_errors.iter().for_each(|error| {
+            let _ = writeln!(text, "- {}", error.replace(&format!("{}/", folder.path.display()), ""));
         });
     }
     text
 }
 
 /// A workload's cells with at least one run, even a failed one.
-fn tried<'a>(folder: &'a Folder, workload: &str) -> impl Iterator<Item = &'a Cell> {
+fn cells_with_runs<'a>(folder: &'a ResultsFolder, workload: &str) -> impl Iterator<Item = &'a Cell> {
     let cells = folder.series.systems.iter().filter_map(move |system| folder.cell(workload, system));
-    cells.filter(|cell| !cell.runs.is_empty() || !cell.failed.is_empty())
+    cells.filter(|cell| !cell.runs.is_empty() || !cell.failed_rounds.is_empty())
 }
 
 const LEGEND: &str = "Closed loops measure capacity: their latencies are service times. Open loops count from the \
@@ -122,43 +128,45 @@ intended start. Marks: `c` the client was the limit (more than half of what it d
 invalid run is among them (late sends, or the client used its whole core), `p` a partial one, `x` one whose history \
 failed its check. A/A: two runs of one system, one right behind the other, and their ratio. CPU is that of all three servers. Flushes, disk and loopback are the whole machine's.\n";
 
-const STOLEN: &str = "CPU stolen: the share of this machine's CPU time that its host withheld while programs had work to do. Nothing \
+const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that its host withheld while programs had work to do. Nothing \
 runs in such a moment, neither servers nor client, so in a row with more than a few percent the tails are the host's.\n";
 
-const BEHIND: char = 'b';
+const FLAG_BEHIND: char = 'b';
 
-/// Marks of a cell's runs.
-pub fn marks(cell: &Cell) -> String {
-    let any = |wanted: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| wanted(&run.result));
-    let filled = |field: &'static str| {
+/// Returns the one-character warning flags that apply to any round of a cell.
+pub fn cell_flags(cell: &Cell) -> String {
+    let any_round = |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
+    let has_entries = |field: &'static str| {
         move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty())
     };
     // The ceiling is measured once for a series; every round is compared with it.
-    let ceiling = cell.runs.iter().find_map(|run| run.figure("ceiling/ops_per_s"));
-    let bound = ceiling.is_some_and(|ceiling| {
-        cell.figures("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::SHARE_MAX)
+    let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
+    let is_client_bound = ceiling.is_some_and(|ceiling| {
+        cell.metric_values("ops_per_s")
+            .iter()
+            .any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
     });
-    let mut marks = String::new();
-    for (mark, set) in [
-        ('c', bound),
-        ('!', any(&filled("invalid"))),
-        ('p', any(&filled("partial"))),
-        (BEHIND, any(&filled("behind"))),
-        ('x', any(&|result| result["check"]["passed"] == false)),
+    let mut flags = String::new();
+    for (flag, is_set) in [
+        ('c', is_client_bound),
+        ('!', any_round(&has_entries("invalid"))),
+        ('p', any_round(&has_entries("partial"))),
+        (FLAG_BEHIND, any_round(&has_entries("behind"))),
+        ('x', any_round(&|result| result["check"]["passed"] == false)),
     ] {
-        if set {
-            marks.push(mark);
+        if is_set {
+            flags.push(flag);
         }
     }
-    marks
+    flags
 }
 
-fn table(cells: &[&Cell]) -> String {
+fn format_table(cells: &[&Cell]) -> String {
     let columns: Vec<_> = COLUMNS
         .iter()
         .filter(|(field, ..)| {
-            let worth = |value: &f64| *value > 0.0 || *field != "errors";
-            cells.iter().any(|cell| cell.figures(field).iter().any(worth))
+            let is_shown = |value: &f64| *value > 0.0 || *field != "errors";
+            cells.iter().any(|cell| cell.metric_values(field).iter().any(is_shown))
         })
         .collect();
     let mut text = "| system | marks | rounds x s |".to_string();
@@ -169,34 +177,34 @@ fn table(cells: &[&Cell]) -> String {
     columns.iter().for_each(|_| text.push_str("---:|"));
     text.push('\n');
     for cell in cells {
-        let secs = cell.runs.first().and_then(|run| run.figure("plan/secs").or(run.figure("secs")));
+        let secs = cell.runs.first().and_then(|run| run.metric("plan/secs").or(run.metric("secs")));
         let _ = write!(
             text,
             "| {} | {} | {} x {} |",
             cell.system,
-            marks(cell),
+            cell_flags(cell),
             cell.rounds().count(),
-            secs.map_or("-".into(), number)
+            secs.map_or("-".into(), format_number)
         );
         for (field, _, divisor) in &columns {
-            let values: Vec<f64> = cell.figures(field).iter().map(|value| value / divisor).collect();
-            let _ = write!(text, " {} |", Spread::of(&values).map_or("-".into(), spread));
+            let values: Vec<f64> = cell.metric_values(field).iter().map(|value| value / divisor).collect();
+            let _ = write!(text, " {} |", Summary::from_values(&values).map_or("-".into(), format_summary));
         }
         text.push('\n');
-        if let Some(noise) = noise(cell) {
+        if let Some(noise) = format_noise(cell) {
             let _ = writeln!(text, "| {} A/A | | | {noise} |", cell.system);
         }
     }
     text
 }
 
-/// The table that `loadgen compare` printed.
-fn verdicts(found: &Value) -> String {
+/// Formats the verdicts of `loadgen compare` as a Markdown table.
+fn verdicts_table(comparison: &Value) -> String {
     let mut text = "| figure | A median | B median | A/B | 95 % interval | A/A | verdict |\n\
         |---|---:|---:|---:|---:|---:|---|\n"
         .to_string();
-    for row in found["figures"].as_array().into_iter().flatten() {
-        let cell = |field: &str| row[field].as_f64().map_or("-".into(), number);
+    for row in comparison["figures"].as_array().into_iter().flatten() {
+        let cell = |field: &str| row[field].as_f64().map_or("-".into(), format_number);
         let _ = writeln!(
             text,
             "| {} | {} | {} | {} | {} to {} | {} | {} |",
@@ -210,136 +218,149 @@ fn verdicts(found: &Value) -> String {
             row["verdict"].as_str().unwrap_or_default()
         );
     }
-    if let Some(why) = found["partial"].as_str() {
-        let _ = writeln!(text, "\nPartial: {why}.");
+    if let Some(error) = comparison["partial"].as_str() {
+        let _ = writeln!(text, "\nPartial: {error}.");
     }
     text
 }
 
-/// The ratio of two runs of the same system, one right after the other.
-fn noise(cell: &Cell) -> Option<String> {
-    let rate = |round: &str| cell.runs.iter().find(|run| run.round == round)?.figure("ops_per_s");
-    let (one, other) = match rate(NOISE[1]) {
-        Some(other) => (rate(NOISE[0])?, other),
-        None => (rate("1")?, rate(NOISE[0])?),
+/// Formats the throughput ratio of two consecutive runs of the same system (A/A).
+fn format_noise(cell: &Cell) -> Option<String> {
+    let rate = |round: &str| cell.runs.iter().find(|run| run.round == round)?.metric("ops_per_s");
+    let (first, second) = match rate(NOISE_ROUNDS[1]) {
+        Some(second) => (rate(NOISE_ROUNDS[0])?, second),
+        None => (rate("1")?, rate(NOISE_ROUNDS[0])?),
     };
-    Some(format!("{} / {} = {:.3}", number(one), number(other), one / other))
+    Some(format!("{} / {} = {:.3}", format_number(first), format_number(second), first / second))
 }
 
-/// The outcome of a claim.
-pub struct Outcome {
-    pub ratio: Option<Spread>,
-    pub reached: Option<bool>,
-    pub marks: String,
+/// The measured value of a claim, and whether it meets the target.
+pub struct ClaimOutcome {
+    pub ratio: Option<Summary>,
+    pub is_met: Option<bool>,
+    pub flags: String,
 }
 
-pub fn judge(folder: &Folder, claim: &Claim) -> Outcome {
+pub fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
     let cell = folder.cell(&claim.workload, &claim.system);
     let other_workload = claim.over_workload.as_ref().unwrap_or(&claim.workload);
     let other = claim.over.as_ref().and_then(|system| folder.cell(other_workload, system));
-    let other_figure = claim.over_figure.as_ref().unwrap_or(&claim.figure);
+    let other_metric = claim.over_figure.as_ref().unwrap_or(&claim.figure);
     let values: Vec<f64> = match (&claim.over, cell, other) {
-        (None, Some(cell), _) => cell.figures(&claim.figure),
-        // Rounds with the same number were measured one after the other: they make a pair.
+        (None, Some(cell), _) => cell.metric_values(&claim.figure),
+        // Pair the runs by round, because runs of the same round were measured back to back.
         (Some(_), Some(cell), Some(other)) => cell
             .rounds()
             .filter_map(|run| {
                 let pair = other.rounds().find(|other| other.round == run.round)?;
-                let below = pair.figure(other_figure).filter(|value| *value > 0.0)?;
-                Some(run.figure(&claim.figure)? / below)
+                let denominator = pair.metric(other_metric).filter(|value| *value > 0.0)?;
+                Some(run.metric(&claim.figure)? / denominator)
             })
             .collect(),
         _ => Vec::new(),
     };
-    let ratio = Spread::of(&values);
-    let is_judged = claim.least.is_some() || claim.most.is_some() || claim.worst.is_some();
-    let reached = ratio.filter(|_| is_judged).map(|ratio| {
-        claim.least.is_none_or(|least| ratio.median >= least)
-            && claim.most.is_none_or(|most| ratio.median <= most)
+    let ratio = Summary::from_values(&values);
+    let has_target = claim.least.is_some() || claim.most.is_some() || claim.worst.is_some();
+    let is_met = ratio.filter(|_| has_target).map(|ratio| {
+        claim.least.is_none_or(|min| ratio.median >= min)
+            && claim.most.is_none_or(|max| ratio.median <= max)
             && claim.worst.is_none_or(|worst| ratio.max <= worst)
     });
-    let mut marks: String = [cell, other].into_iter().flatten().map(self::marks).collect();
+    let mut flags: String = [cell, other].into_iter().flatten().map(self::cell_flags).collect();
     let mut seen = Vec::new();
-    marks.retain(|mark| {
-        !seen.contains(&mark) && {
-            seen.push(mark);
+    flags.retain(|flag| {
+        !seen.contains(&flag) && {
+            seen.push(flag);
             true
         }
     });
-    Outcome { ratio, reached, marks }
+    ClaimOutcome { ratio, is_met, flags }
 }
 
-/// The claims about workloads that this folder has measured.
-pub fn claims(folder: &Folder) -> String {
+/// Formats a table of the claims whose workloads were measured in this folder.
+pub fn claims_table(folder: &ResultsFolder) -> String {
     let mut text =
         "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
-    for claim in folder.series.claims.iter().filter(|claim| tried(folder, &claim.workload).next().is_some()) {
-        let outcome = judge(folder, claim);
+    for claim in
+        folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some())
+    {
+        let outcome = evaluate_claim(folder, claim);
         let _ = writeln!(
             text,
             "| {} | {} | {} | {} | {} |",
             claim.what,
-            wanted(claim),
-            outcome.ratio.map_or("not measured".into(), ratio),
-            match outcome.reached {
+            format_target(claim),
+            outcome.ratio.map_or("not measured".into(), format_ratio),
+            match outcome.is_met {
                 None => "-",
                 Some(true) => "reached",
                 Some(false) => "**missed**",
             },
-            outcome.marks
+            outcome.flags
         );
     }
     text
 }
 
-pub fn wanted(claim: &Claim) -> String {
+pub fn format_target(claim: &Claim) -> String {
     let mut parts = Vec::new();
-    if let Some(least) = claim.least {
-        parts.push(format!(">= {}", number(least)));
+    if let Some(min) = claim.least {
+        parts.push(format!(">= {}", format_number(min)));
     }
-    if let Some(most) = claim.most {
-        parts.push(format!("<= {}", number(most)));
+    if let Some(max) = claim.most {
+        parts.push(format!("<= {}", format_number(max)));
     }
     if let Some(worst) = claim.worst {
-        parts.push(format!("worst <= {}", number(worst)));
+        parts.push(format!("worst <= {}", format_number(worst)));
     }
     if let Some(aim) = claim.aim {
-        parts.push(format!("aim {}", number(aim)));
+        parts.push(format!("aim {}", format_number(aim)));
     }
     parts.join(", ")
 }
 
-fn ratio(spread: Spread) -> String {
-    format!("{} ({} to {})", number(spread.median), number(spread.min), number(spread.max))
+fn format_ratio(summary: Summary) -> String {
+    format!(
+        "{} ({} to {})",
+        format_number(summary.median),
+        format_number(summary.min),
+        format_number(summary.max)
+    )
 }
 
-pub fn spread(spread: Spread) -> String {
-    if spread.min == spread.max {
-        number(spread.median)
+pub fn format_summary(summary: Summary) -> String {
+    if summary.min == summary.max {
+        format_number(summary.median)
     } else {
-        format!("{} ({}-{})", number(spread.median), number(spread.min), number(spread.max))
+        format!(
+            "{} ({}-{})",
+            format_number(summary.median),
+            format_number(summary.min),
+            format_number(summary.max)
+        )
     }
 }
 
-/// Three significant digits, with the thousands separated.
-pub fn number(value: f64) -> String {
-    let size = value.abs();
-    if size >= 1000.0 {
+/// Formats a number with about three significant digits, or as an integer with thousands separators from 1,000 up.
+pub fn format_number(value: f64) -> String {
+    let magnitude = value.abs();
+    if magnitude >= 1000.0 {
         let digits = format!("{value:.0}");
         let mut text = String::new();
-        for (nth, digit) in digits.chars().enumerate() {
-            if nth > 0 && digit.is_ascii_digit() && (digits.len() - nth) % 3 == 0 && !text.ends_with('-') {
+        for (index, digit) in digits.chars().enumerate() {
+            if index > 0 && digit.is_ascii_digit() && (digits.len() - index) % 3 == 0 && !text.ends_with('-')
+            {
                 text.push(',');
             }
             text.push(digit);
         }
         return text;
     }
-    let decimals = if size >= 100.0 || value.fract() == 0.0 {
+    let decimals = if magnitude >= 100.0 || value.fract() == 0.0 {
         0
-    } else if size >= 10.0 {
+    } else if magnitude >= 10.0 {
         1
-    } else if size >= 1.0 {
+    } else if magnitude >= 1.0 {
         2
     } else {
         3
@@ -347,38 +368,38 @@ pub fn number(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-fn machine(env: &Value) -> String {
+fn describe_machine(env: &Value) -> String {
     format!(
         "One machine for servers and clients: {}. Absolute figures are not those of a cluster.",
-        hardware(env)
+        describe_hardware(env)
     )
 }
 
 /// Describes the machine of an `env.json`.
-pub fn hardware(env: &Value) -> String {
-    let word = |pointer: &str| match env.pointer(pointer) {
-        Some(Value::String(word)) => word.clone(),
+pub fn describe_hardware(env: &Value) -> String {
+    let field = |pointer: &str| match env.pointer(pointer) {
+        Some(Value::String(field)) => field.clone(),
         Some(Value::Null) | None => "?".into(),
         Some(other) => other.to_string(),
     };
     let gib = env["memory_kb"].as_f64().unwrap_or(0.0) / 1024.0 / 1024.0;
     format!(
         "{} cores of {}{}{}, {gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
-        word("/cpu/online"),
-        word("/cpu/model"),
-        // A hypervisor may give several generations of a processor the same name.
-        word("/cpu/mhz").parse::<f64>().map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0)),
+        field("/cpu/online"),
+        field("/cpu/model"),
+        // Include the frequency, because a hypervisor may report the same model name for several CPU generations.
+        field("/cpu/mhz").parse::<f64>().map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0)),
         if env["cpu"]["virtual"] == true { " (virtual)" } else { "" },
-        word("/kernel"),
-        word("/disk/file_system/type"),
-        word("/disk/write_cache"),
-        if word("/disk/fua") == "0" { " without FUA" } else { "" },
+        field("/kernel"),
+        field("/disk/file_system/type"),
+        field("/disk/write_cache"),
+        if field("/disk/fua") == "0" { " without FUA" } else { "" },
     )
 }
 
-fn versions(versions: &Value) -> String {
-    let Some(all) = versions.as_object() else { return String::new() };
-    let one = |(name, value): (&String, &Value)| match value {
+fn format_versions(versions: &Value) -> String {
+    let Some(entries) = versions.as_object() else { return String::new() };
+    let format_entry = |(name, value): (&String, &Value)| match value {
         Value::String(version) => Some(format!("{name} {version}")),
         Value::Object(fields) => {
             let runtime =
@@ -387,7 +408,7 @@ fn versions(versions: &Value) -> String {
         }
         _ => None,
     };
-    let list: Vec<String> = all.iter().filter_map(one).collect();
+    let list: Vec<String> = entries.iter().filter_map(format_entry).collect();
     format!("Versions: {}.", list.join(", "))
 }
 
@@ -406,7 +427,7 @@ mod tests {
         fs::write(path, value.to_string()).expect("written");
     }
 
-    fn folder() -> (tempfile::TempDir, Folder) {
+    fn folder() -> (tempfile::TempDir, ResultsFolder) {
         let dir = tempfile::tempdir().expect("scratch");
         let path = dir.path();
         write(path, "env.json", &json!({ "kernel": "6.18", "cpu": { "model": "X", "online": 2 } }));
@@ -427,19 +448,19 @@ mod tests {
                 &format!("runs/w/a/{round}/result.json"),
                 &json!({ "ops_per_s": a, "ceiling": ceiling, "invalid": [], "plan": { "secs": 5 } }),
             );
-            let late = json!({ "ops_per_s": b, "behind": ["80 of 100"] });
-            write(path, &format!("runs/w/b/{round}/result.json"), &late);
+            let lagging_result = json!({ "ops_per_s": b, "behind": ["80 of 100"] });
+            write(path, &format!("runs/w/b/{round}/result.json"), &lagging_result);
         }
-        let folder = Folder::read(path).expect("whole");
+        let folder = ResultsFolder::read(path).expect("whole");
         (dir, folder)
     }
 
     #[test]
-    fn a_claim_is_judged_by_the_median_of_its_pairs() {
+    fn claim_is_evaluated_on_the_median_of_its_pairs() {
         let (_dir, folder) = folder();
-        let outcome = judge(&folder, &folder.series.claims[0]);
-        assert_eq!(outcome.ratio, Some(Spread { median: 13.0, min: 10.0, max: 15.0 }));
-        assert_eq!((outcome.reached, outcome.marks.as_str()), (Some(true), "cb"));
+        let outcome = evaluate_claim(&folder, &folder.series.claims[0]);
+        assert_eq!(outcome.ratio, Some(Summary { median: 13.0, min: 10.0, max: 15.0 }));
+        assert_eq!((outcome.is_met, outcome.flags.as_str()), (Some(true), "cb"));
         let text = readme(&folder);
         assert!(text.contains("| throughput | >= 12 | 13 (10 to 15) | reached | cb |"), "{text}");
         assert!(text.contains("| a | c | 3 x 5 | 1,200 (1,000-1,300) |"), "{text}");
@@ -451,7 +472,7 @@ mod tests {
     fn a_corrupt_file_is_named_and_the_rest_counts() {
         let (dir, _) = folder();
         fs::write(dir.path().join("runs/w/a/2/result.json"), "{\"ops_per_s\": 1").expect("written");
-        let folder = Folder::read(dir.path()).expect("the rest");
+        let folder = ResultsFolder::read(dir.path()).expect("the rest");
         assert_eq!(folder.cell("w", "a").expect("a cell").runs.len(), 2);
         let text = readme(&folder);
         assert!(text.contains("runs/w/a/2/result.json is corrupt"), "{text}");
@@ -463,7 +484,7 @@ mod tests {
         let path = dir.path().join("runs/w/b/4");
         fs::create_dir_all(&path).expect("a folder");
         fs::write(path.join("failed.txt"), "first\nloadgen: b: refused\n").expect("written");
-        let folder = Folder::read(dir.path()).expect("whole");
+        let folder = ResultsFolder::read(dir.path()).expect("whole");
         assert_eq!(folder.cell("w", "b").expect("a cell").rounds().count(), 3);
         let text = readme(&folder);
         assert!(text.contains("b, round 4: failed, `loadgen: b: refused`."), "{text}");
@@ -479,7 +500,7 @@ mod tests {
             (0.0833, "0.083"),
             (3.0, "3"),
         ] {
-            assert_eq!(number(value), text);
+            assert_eq!(format_number(value), text);
         }
     }
 }

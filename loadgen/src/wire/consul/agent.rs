@@ -1,63 +1,66 @@
-//! One connection to a Consul agent: requests go out one after the other, and are answered in that order.
+//! A pipelined HTTP/1.1 connection to a Consul agent. Responses arrive in request order.
 
 use std::collections::VecDeque;
 use std::io::Write;
 
 use quorate_wire::response::{Response, take_response};
 
-use crate::wire::Malformed;
-use crate::wire::access::Access;
+use crate::wire::DecodeError;
+use crate::wire::access::SecurityConfig;
 
 const BODY_MAX: usize = 16 << 20;
 
-/// `T`: what the caller needs to know of a request when it is answered.
-pub struct Agent<T> {
-    /// Follows each request's method and target.
-    head: Vec<u8>,
-    asked: VecDeque<T>,
-    /// The server has shown that it is a Consul agent.
+/// `T` is the caller's per-request context, which is returned with the response.
+pub struct AgentConnection<T> {
+    /// The HTTP version and the headers that follow each request's method and target.
+    common_headers: Vec<u8>,
+    pending: VecDeque<T>,
+    /// Whether the handshake has confirmed that the server is a Consul agent.
     pub ready: bool,
 }
 
-pub fn token_header(access: &Access) -> String {
+pub fn token_header(access: &SecurityConfig) -> String {
     access.token.as_ref().map(|token| format!("X-Consul-Token: {token}\r\n")).unwrap_or_default()
 }
 
-impl<T> Agent<T> {
-    pub fn new(access: &Access) -> Agent<T> {
-        let head = format!(" HTTP/1.1\r\nHost: loadgen\r\n{}", token_header(access)).into_bytes();
-        Agent { head, asked: VecDeque::new(), ready: false }
+impl<T> AgentConnection<T> {
+    pub fn new(access: &SecurityConfig) -> AgentConnection<T> {
+        let common_headers = format!(" HTTP/1.1\r\nHost: loadgen\r\n{}", token_header(access)).into_bytes();
+        AgentConnection { common_headers, pending: VecDeque::new(), ready: false }
     }
 
-    /// HTTP has no handshake, so this sends a request that only a Consul agent answers.
-    pub fn hello(&mut self, out: &mut Vec<u8>) {
-        self.asked.clear();
+    /// Sends a Consul-specific request to identify the server, because HTTP has no handshake.
+    pub fn handshake(&mut self, out: &mut Vec<u8>) {
+        self.pending.clear();
         self.ready = false;
         out.extend_from_slice(b"GET /v1/status/leader");
-        out.extend_from_slice(&self.head);
+        out.extend_from_slice(&self.common_headers);
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Completes the head of a request, after its method and target. A body of `length` bytes follows.
-    pub fn ask(&mut self, what: T, length: Option<usize>, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.head);
+    /// Writes the rest of a request's head after the method and target. The caller then appends a body of `length` bytes, if any.
+    pub fn finish_request(&mut self, context: T, length: Option<usize>, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.common_headers);
         if let Some(length) = length {
             let _ = write!(out, "Content-Length: {length}\r\n");
         }
         out.extend_from_slice(b"\r\n");
-        self.asked.push_back(what);
+        self.pending.push_back(context);
     }
 
-    /// The next answer, and what the caller has kept of its request.
-    pub fn take<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(T, Response<'a>)>, Malformed> {
+    /// Takes the next complete response from `input` and returns it with its request's context.
+    pub fn next_response<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<(T, Response<'a>)>, DecodeError> {
         while let Some(response) = take_response(input, BODY_MAX)? {
             if self.ready {
-                let stray = || Malformed("an unexpected response".into());
-                return Ok(Some((self.asked.pop_front().ok_or_else(stray)?, response)));
+                let unexpected_reply = || DecodeError("an unexpected response".into());
+                return Ok(Some((self.pending.pop_front().ok_or_else(unexpected_reply)?, response)));
             }
             if response.status != 200 {
                 let status = response.status;
-                return Err(Malformed(format!("status {status} to /v1/status/leader: no Consul agent")));
+                return Err(DecodeError(format!("status {status} to /v1/status/leader: no Consul agent")));
             }
             self.ready = true;
         }

@@ -1,49 +1,49 @@
-//! Tests the driver against bytes that etcd sent, or that are made like them.
+//! Tests the etcd driver against responses captured from etcd or modelled on such captures.
 
 use std::sync::atomic::AtomicU64;
 
 use super::*;
-use crate::wire::access::Access;
+use crate::types::Protocol;
+use crate::wire::access::SecurityConfig;
 use crate::wire::grpc::GRPC_STATUS_HUFFMAN;
-use crate::wire::http2::{WINDOW_FIRST, frame, put_head, put_settings, setting, take_frame};
-use crate::words::Protocol;
+use crate::wire::http2::{INITIAL_WINDOW, frame, parse_frame, put_frame_header, put_settings, setting};
 
-fn shape() -> Shape {
-    Shape {
+fn spec() -> RequestSpec {
+    RequestSpec {
         protocol: Protocol::Etcd,
         prefix: "k".into(),
         digits: 7,
         keys: 100,
         value: vec![b'v'; 16],
         read_mode: ReadMode::Linearizable,
-        record: Default::default(),
-        checked: true,
+        dns_record_type: Default::default(),
+        records_history: true,
         batch: 1,
-        seen: Default::default(),
-        access: Access::default(),
+        seen_revisions: Default::default(),
+        access: SecurityConfig::default(),
     }
 }
 
-fn driver() -> Etcd {
-    greeted(shape())
+fn driver() -> EtcdDriver {
+    connected_driver(spec())
 }
 
-fn greeted(shape: Shape) -> Etcd {
-    let mut etcd = Etcd::new(&Arc::new(shape), 4);
+fn connected_driver(spec: RequestSpec) -> EtcdDriver {
+    let mut etcd = EtcdDriver::new(&Arc::new(spec), 4);
     let mut out = Vec::new();
-    etcd.hello(&mut out);
+    etcd.handshake(&mut out);
     let mut settings = Vec::new();
-    put_settings(&mut settings, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_FIRST)]);
+    put_settings(&mut settings, &[(setting::INITIAL_WINDOW_SIZE, INITIAL_WINDOW)]);
     assert_eq!(etcd.decode(&settings, &mut out, &mut Vec::new()), Ok(settings.len()));
-    assert!(etcd.ready());
+    assert!(etcd.is_ready());
     etcd
 }
 
-/// The trailers of a call. For a put etcd 3.7.3 sent a head, a message, and trailers with `grpc-status: 0` and an empty
-/// `grpc-message`.
+/// Builds the trailers of a call. etcd 3.7.3 responds to a put with headers, a message, and trailers with `grpc-status: 0` and an
+/// empty `grpc-message`.
 fn trailers(stream: u32, block: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    put_head(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream);
+    put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream);
     out.extend_from_slice(block);
     out
 }
@@ -51,27 +51,27 @@ fn trailers(stream: u32, block: &[u8]) -> Vec<u8> {
 #[test]
 fn later_requests_use_indexed_headers() {
     let mut etcd = driver();
-    let put = Op { kind: Kind::Write, key: 1, stamp: 9 };
+    let put = Op { kind: OpKind::Write, key: 1, stamp: 9 };
     let mut first = Vec::new();
     etcd.encode(&put, 0, &mut first);
     let mut second = Vec::new();
     etcd.encode(&put, 1, &mut second);
-    let block = take_frame(&second).unwrap().unwrap();
-    // Newest first: te 62, content-type 63, authority 64, path 65.
+    let block = parse_frame(&second).unwrap().unwrap();
+    // Dynamic table indexes, newest first: te 62, content-type 63, authority 64, path 65.
     assert_eq!((block.stream, block.body), (3, &[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe][..]));
     let mut third = Vec::new();
-    etcd.encode(&Op { kind: Kind::Read, key: 1, stamp: 0 }, 2, &mut third);
+    etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 2, &mut third);
     etcd.encode(&put, 3, &mut third);
-    let frames: Vec<_> = std::iter::successors(take_frame(&third).unwrap(), |_| None).collect();
+    let frames: Vec<_> = std::iter::successors(parse_frame(&third).unwrap(), |_| None).collect();
     assert!(frames[0].body.ends_with(&[0xc1, 0xc0, 0xbf]), "the range's path pushed them down by one");
 }
 
 #[test]
-fn an_answer_completes_with_its_revision() {
+fn response_completes_with_its_revision() {
     let mut etcd = driver();
-    let (mut out, mut done) = (Vec::new(), Vec::new());
-    etcd.encode(&Op { kind: Kind::Write, key: 1, stamp: 9 }, 2, &mut out);
-    etcd.encode(&Op { kind: Kind::Read, key: 1, stamp: 0 }, 1, &mut out);
+    let (mut out, mut completions) = (Vec::new(), Vec::new());
+    etcd.encode(&Op { kind: OpKind::Write, key: 1, stamp: 9 }, 2, &mut out);
+    etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 1, &mut out);
     let header = [0x08, 1, 0x18, 0x85, 0x01]; // cluster 1, revision 133
     let mut put = vec![0, 0, 0, 0, 7, 0x0a, 5];
     put.extend_from_slice(&header);
@@ -84,50 +84,58 @@ fn an_answer_completes_with_its_revision() {
     range.extend_from_slice(&record);
     let mut input = Vec::new();
     for (stream, message) in [(1, &put), (3, &range)] {
-        put_head(&mut input, 1, frame::HEADERS, frame::END_HEADERS, stream);
+        put_frame_header(&mut input, 1, frame::HEADERS, frame::END_HEADERS, stream);
         input.push(0x88);
-        put_head(&mut input, message.len(), frame::DATA, 0, stream);
+        put_frame_header(&mut input, message.len(), frame::DATA, 0, stream);
         input.extend_from_slice(message);
     }
     let ok = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
     input.extend(trailers(3, &ok));
     input.extend(trailers(1, &ok));
-    assert_eq!(etcd.decode(&input, &mut out, &mut done), Ok(input.len()));
-    let ends: Vec<_> = done.iter().map(|end| (end.tag, end.verdict, end.revision, end.stamp)).collect();
-    assert_eq!(ends, [(1, Verdict::Ok, 7, 77), (2, Verdict::Ok, 133, 0)]);
+    assert_eq!(etcd.decode(&input, &mut out, &mut completions), Ok(input.len()));
+    let outcomes: Vec<_> = completions
+        .iter()
+        .map(|completion| (completion.tag, completion.verdict, completion.revision, completion.stamp))
+        .collect();
+    assert_eq!(outcomes, [(1, Verdict::Ok, 7, 77), (2, Verdict::Ok, 133, 0)]);
 }
 
 #[test]
-fn another_protocol_is_refused_with_a_reason() {
+fn wrong_protocol_is_rejected_with_a_reason() {
     let error =
         driver().decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
     assert!(error.0.contains("not HTTP/2"), "{error}");
 }
 
 #[test]
-fn a_guard_uses_the_last_seen_revision_and_retries_on_failure() {
-    let shape = Shape { checked: false, seen: (0..3).map(AtomicU64::new).collect(), ..shape() };
-    let mut etcd = greeted(shape);
-    let (mut out, mut done) = (Vec::new(), Vec::new());
-    etcd.encode(&Op { kind: Kind::Guard, key: 2, stamp: 9 }, 1, &mut out);
-    let seen = |out: &[u8], revision: u8| {
+fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
+    let spec = RequestSpec {
+        records_history: false,
+        seen_revisions: (0..3).map(AtomicU64::new).collect(),
+        ..spec()
+    };
+    let mut etcd = connected_driver(spec);
+    let (mut out, mut completions) = (Vec::new(), Vec::new());
+    etcd.encode(&Op { kind: OpKind::CompareAndSwap, key: 2, stamp: 9 }, 1, &mut out);
+    let has_revision = |out: &[u8], revision: u8| {
         out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat())
     };
-    assert!(seen(&out, 2), "{out:?}");
-    // header {revision 20}, no success, a range's response with a record changed at 9
+    assert!(has_revision(&out, 2), "{out:?}");
+    // A failed transaction at revision 20, whose range response has one record with mod revision 9.
     let failed = [0, 0, 0, 0, 12, 0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];
-    let held = [0, 0, 0, 0, 6, 0x0a, 2, 0x18, 21, 0x10, 1];
+    let succeeded = [0, 0, 0, 0, 6, 0x0a, 2, 0x18, 21, 0x10, 1];
     out.clear();
-    for (stream, message) in [(1, &failed[..]), (3, &held[..])] {
-        assert!(done.is_empty());
+    for (stream, message) in [(1, &failed[..]), (3, &succeeded[..])] {
+        assert!(completions.is_empty());
         let mut input = Vec::new();
-        put_head(&mut input, message.len(), frame::DATA, 0, stream);
+        put_frame_header(&mut input, message.len(), frame::DATA, 0, stream);
         input.extend_from_slice(message);
         input.extend(trailers(stream, b"\x00\x0bgrpc-status\x010"));
-        assert_eq!(etcd.decode(&input, &mut out, &mut done), Ok(input.len()));
+        assert_eq!(etcd.decode(&input, &mut out, &mut completions), Ok(input.len()));
     }
-    assert!(seen(&out, 9), "it asks with the revision there is: {out:?}");
-    let ends: Vec<_> = done.iter().map(|end| (end.tag, end.verdict, end.stamp)).collect();
-    assert_eq!(ends, [(1, Verdict::Ok, 1)], "one repetition");
-    assert_eq!(etcd.shape.seen[2].load(Ordering::Relaxed), 21);
+    assert!(has_revision(&out, 9), "it asks with the revision there is: {out:?}");
+    let outcomes: Vec<_> =
+        completions.iter().map(|completion| (completion.tag, completion.verdict, completion.stamp)).collect();
+    assert_eq!(outcomes, [(1, Verdict::Ok, 1)], "one repetition");
+    assert_eq!(etcd.spec.seen_revisions[2].load(Ordering::Relaxed), 21);
 }

@@ -1,7 +1,7 @@
-//! ZooKeeper's frames, for the driver and the crowd, and a session that can continue on another connection.
+//! ZooKeeper's framing, and a session that can resume on a new connection. Both the driver and the client pool use them.
 
-use crate::wire::Malformed;
-use crate::wire::access::Access;
+use crate::wire::DecodeError;
+use crate::wire::access::SecurityConfig;
 
 pub const CREATE: i32 = 1;
 pub const DELETE: i32 = 2;
@@ -17,28 +17,28 @@ pub const MULTI_READ: i32 = 22;
 const AUTH: i32 = 100;
 pub const CLOSE: i32 = -11;
 
-pub const XID_NOTICE: i32 = -1;
+pub const XID_NOTIFICATION: i32 = -1;
 pub const XID_PING: i32 = -2;
 pub const XID_AUTH: i32 = -4;
 pub const PERSISTENT: i32 = 0;
 pub const EPHEMERAL: i32 = 1;
 
 const FRAME_MAX: usize = 64 << 20;
-const REPLY_HEAD: usize = 16;
+const REPLY_HEADER_LEN: usize = 16;
 
 pub struct Session {
-    access: Access,
+    access: SecurityConfig,
     timeout_ms: i32,
-    /// 0: the server creates one.
+    /// The session id, or 0 to request a new session.
     id: i64,
     password: [u8; 16],
     last_zxid: i64,
-    greeted: bool,
-    /// The session is open, and the user is authenticated.
+    is_handshake_done: bool,
+    /// Whether the session is open and the user, if any, is authenticated.
     pub ready: bool,
 }
 
-/// A message of the server: an answer, or a notification of a watch.
+/// A response or a watch notification from the server.
 #[derive(Debug)]
 pub struct Reply<'a> {
     pub xid: i32,
@@ -47,14 +47,22 @@ pub struct Reply<'a> {
 }
 
 impl Session {
-    pub fn new(access: &Access, timeout_ms: i32) -> Session {
+    pub fn new(access: &SecurityConfig, timeout_ms: i32) -> Session {
         let access = access.clone();
-        Session { access, timeout_ms, id: 0, password: [0; 16], last_zxid: 0, greeted: false, ready: false }
+        Session {
+            access,
+            timeout_ms,
+            id: 0,
+            password: [0; 16],
+            last_zxid: 0,
+            is_handshake_done: false,
+            ready: false,
+        }
     }
 
-    /// Starts a new connection. It continues the session, if there is one.
-    pub fn hello(&mut self, out: &mut Vec<u8>) {
-        (self.greeted, self.ready) = (false, false);
+    /// Writes the connect request of a new connection. It resumes the session, if there is one.
+    pub fn handshake(&mut self, out: &mut Vec<u8>) {
+        (self.is_handshake_done, self.ready) = (false, false);
         put_i32(out, 45);
         put_i32(out, 0);
         put_i64(out, self.last_zxid);
@@ -65,16 +73,16 @@ impl Session {
         put_auth(out, &self.access);
     }
 
-    pub fn take<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Reply<'a>>, Malformed> {
+    pub fn next_reply<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Reply<'a>>, DecodeError> {
         while let Some(frame) = take_frame(input)? {
             *input = &input[4 + frame.len()..];
-            if !self.greeted {
+            if !self.is_handshake_done {
                 self.on_connect(frame)?;
                 continue;
             }
-            if frame.len() < REPLY_HEAD {
-                return Err(Malformed(format!(
-                    "a reply of {} bytes, the header alone has {REPLY_HEAD}",
+            if frame.len() < REPLY_HEADER_LEN {
+                return Err(DecodeError(format!(
+                    "a reply of {} bytes, the header alone has {REPLY_HEADER_LEN}",
                     frame.len()
                 )));
             }
@@ -82,66 +90,69 @@ impl Session {
             self.last_zxid = self.last_zxid.max(i64_at(frame, 4));
             match xid {
                 XID_AUTH if err == 0 => self.ready = true,
-                XID_AUTH => return Err(Malformed("the server refuses --user: authentication failed".into())),
-                _ => return Ok(Some(Reply { xid, err, body: &frame[REPLY_HEAD..] })),
+                XID_AUTH => {
+                    return Err(DecodeError("the server refuses --user: authentication failed".into()));
+                }
+                _ => return Ok(Some(Reply { xid, err, body: &frame[REPLY_HEADER_LEN..] })),
             }
         }
         Ok(None)
     }
 
-    fn on_connect(&mut self, frame: &[u8]) -> Result<(), Malformed> {
+    fn on_connect(&mut self, frame: &[u8]) -> Result<(), DecodeError> {
         if frame.len() < 36 || i32_at(frame, 16) != 16 {
-            return Err(Malformed("the server does not answer as ZooKeeper does".into()));
+            return Err(DecodeError("the server does not answer as ZooKeeper does".into()));
         }
         if i32_at(frame, 4) <= 0 {
-            // The next `hello` asks for a new session.
+            // The next `handshake` requests a new session.
             (self.id, self.password) = (0, [0; 16]);
-            return Err(Malformed("the session has expired".into()));
+            return Err(DecodeError("the session has expired".into()));
         }
         self.id = i64_at(frame, 8);
         self.password.copy_from_slice(&frame[20..36]);
-        self.greeted = true;
+        self.is_handshake_done = true;
         self.ready = self.access.user.is_none();
         Ok(())
     }
 }
 
 /// Returns the body of a frame once it is complete.
-pub fn take_frame(input: &[u8]) -> Result<Option<&[u8]>, Malformed> {
-    let Some((head, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
-    let length = u32::from_be_bytes(*head) as usize;
+pub fn take_frame(input: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
+    let Some((header, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
+    let length = u32::from_be_bytes(*header) as usize;
     if length > FRAME_MAX {
-        return Err(Malformed(format!("a frame of {length} bytes: this is not ZooKeeper's protocol")));
+        return Err(DecodeError(format!("a frame of {length} bytes: this is not ZooKeeper's protocol")));
     }
     Ok(rest.get(..length))
 }
 
-/// Starts a request; `end` fills in its length.
-pub fn begin(out: &mut Vec<u8>, xid: i32, kind: i32) -> usize {
-    let from = out.len();
+/// Starts a request; `end_frame` fills in its length.
+pub fn begin_frame(out: &mut Vec<u8>, xid: i32, kind: i32) -> usize {
+    let start = out.len();
     put_i32(out, 0);
     put_i32(out, xid);
     put_i32(out, kind);
-    from
+    start
 }
 
-pub fn end(out: &mut [u8], from: usize) {
-    let length = (out.len() - from - 4) as u32;
-    out[from..from + 4].copy_from_slice(&length.to_be_bytes());
+pub fn end_frame(out: &mut [u8], start: usize) {
+    let length = (out.len() - start - 4) as u32;
+    out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
 /// Authenticates with a digest, if a user was given. The server accepts this right after the connect request.
-fn put_auth(out: &mut Vec<u8>, access: &Access) {
+fn put_auth(out: &mut Vec<u8>, access: &SecurityConfig) {
     let Some((name, password)) = &access.user else { return };
-    let frame = begin(out, XID_AUTH, AUTH);
+    let frame = begin_frame(out, XID_AUTH, AUTH);
     put_i32(out, 0);
     put_bytes(out, b"digest");
     put_bytes(out, format!("{name}:{password}").as_bytes());
-    end(out, frame);
+    end_frame(out, frame);
 }
 
-/// Writes an ACL that admits all clients, or only the authenticated user; then the flags of a create.
-pub fn put_acl(out: &mut Vec<u8>, access: &Access, flags: i32) {
+/// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user if there is one, and otherwise
+/// everyone.
+pub fn put_acl(out: &mut Vec<u8>, access: &SecurityConfig, flags: i32) {
     let (scheme, id): (&[u8], &[u8]) =
         if access.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
     put_i32(out, 1);
@@ -164,10 +175,10 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-pub fn i32_at(bytes: &[u8], at: usize) -> i32 {
-    i32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+pub fn i32_at(bytes: &[u8], offset: usize) -> i32 {
+    i32::from_be_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
-pub fn i64_at(bytes: &[u8], at: usize) -> i64 {
-    i64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+pub fn i64_at(bytes: &[u8], offset: usize) -> i64 {
+    i64::from_be_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }

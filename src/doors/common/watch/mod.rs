@@ -1,105 +1,112 @@
 //! Watches on the keys of the `kv` realm, shared by all doors that offer them. A door only encodes the messages.
 //!
-//! A watch first catches up: it reads history in slices until a slice ends at the state's current revision. It is then *live* and
-//! follows the stream of changes. Answers and changes arrive on one lane in the order of the state, so the switch neither loses
-//! nor repeats an event. If a revision has too many events for the stream, every live watch reads it from history.
+//! A watch first catches up by reading pages of history until it reaches the current revision. It is then *live* and follows the
+//! stream of changes. Read results and changes arrive on the same channel in apply order, so the switch neither loses nor repeats
+//! an event. If a revision has too many events for the stream, every live watch reads that revision from history.
 //!
 //! A live watch is suspended while its client does not read. It later resumes from history, or ends if that history has been
 //! compacted.
 
-mod ranges;
-mod told;
+mod events;
+mod interval_tree;
 
 use std::collections::VecDeque;
 
+use events::Hit;
+pub use events::{Events, HistoryPage};
+pub use interval_tree::{Handle, IntervalTree};
 use quorate_base::planted::{self, Bug};
 use quorate_base::{ConnId, work};
-use quorate_realms::kv::ops::{self, Group, Record};
+use quorate_realms::kv::ops::{self, EventGroup, Record};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
-pub use ranges::{Handle, Ranges};
-use told::Hit;
-pub use told::{Events, Slice};
 
-use crate::{Crowd, Cx, Level};
+use crate::{Consistency, Cx, SessionAccess};
 
 /// Watches are suspended while their connection has more unsent bytes than this.
-pub const UNREAD_MAX: usize = 128 << 10;
+pub const UNSENT_BYTES_MAX: usize = 128 << 10;
 
-/// The maximum number of watches per lane. `WATCHES_EACH` is the limit per connection.
+/// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
 
-/// If the events of one revision match more watches than this in all, the watches read it from history, at their own pace.
+/// The maximum number of event-watch matches for one revision. Above it, the watches read the revision from history at their own
+/// pace.
 const MATCHES_MAX: usize = WATCHES_MAX;
-pub const WATCHES_EACH: usize = 10_000;
+pub const WATCHES_PER_CONN_MAX: usize = 10_000;
 
-/// The memory of a watch without its keys.
+/// The estimated memory use of a watch, excluding its keys.
 const WATCH_BYTES: usize = 160;
 
-/// The maximum number of pending history reads per connection. Each can produce an answer of the maximum size.
-const HISTORIES_MAX: u32 = 8;
+/// The maximum number of pending history reads per connection. Each can produce a response of the maximum size.
+const HISTORY_READS_MAX: u32 = 8;
 
-/// The number of watches that one revision may skip without a charge to the turn.
+/// The number of watches that delivering a revision may skip without charging the turn's budget.
 const FREE_VISITS: usize = 16;
 
-/// The token bit of reads that watches issue. Pass their answers to `Watches::on_answer`.
-pub const OURS: u64 = 1 << 63;
+/// Set in the token of every read that a watch issues. Pass the results of such reads to `Watches::on_read_result`.
+pub const TOKEN_BIT: u64 = 1 << 63;
 /// An additional token bit for the read that fetches the current revision.
-const NOW: u64 = 1 << 62;
+const REVISION_READ_BIT: u64 = 1 << 62;
 
-/// A session that supports watches. It chooses their numbers, which must be below 2^62.
+/// A session that supports watches. The session chooses the watch ids, which must be below 2^62.
 pub trait Watcher: Sized {
     /// If true, every watch first reads the current revision, even one that starts in the past.
-    const ASKS_NOW: bool;
+    const NEEDS_CURRENT_REVISION: bool;
 
-    fn watching(&mut self) -> &mut Watching;
+    fn watch_set(&mut self) -> &mut WatchSet;
 
     /// Whether the client has so much unread output that this watch must be suspended.
-    fn is_full(&mut self, cx: &mut Cx<'_>, number: u64) -> bool;
+    fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
 
-    /// Appends an event in wire format, once for all watchers. The previous value must come last. Returns the length without it,
-    /// for watchers that have not requested it.
-    fn encode(event: &Record<'_>, before: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
+    /// Appends an event in wire format, once for all watchers. The previous value must come last. Returns the event's length
+    /// without the previous value, which only some watchers request.
+    fn encode(event: &Record<'_>, previous: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
 
-    /// Confirms a new watch that starts at revision `next`. `now` is the current revision, if it was read.
-    fn say_opened(&mut self, cx: &mut Cx<'_>, number: u64, next: u64, now: Option<u64>);
+    /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is the current revision, if it was read.
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        next_revision: u64,
+        current_revision: Option<u64>,
+    );
 
     /// Sends the events of one revision.
-    fn say_events(&mut self, cx: &mut Cx<'_>, number: u64, revision: u64, events: Events<'_>);
+    fn send_events(&mut self, cx: &mut Cx<'_>, watch_id: u64, revision: u64, events: Events<'_>);
 
-    /// Sends a slice of history to a watch that is catching up.
-    fn say_history(&mut self, cx: &mut Cx<'_>, number: u64, slice: &Slice<'_>);
+    /// Sends a page of history to a watch that is catching up.
+    fn send_history(&mut self, cx: &mut Cx<'_>, watch_id: u64, page: &HistoryPage<'_>);
 
-    /// Reports the end of a watch. `why` is the realm's error, or `None` if no quorum confirmed the current revision. All events
-    /// below revision `next` have been sent.
-    fn say_ended(&mut self, cx: &mut Cx<'_>, number: u64, why: Option<Status>, next: u64);
+    /// Reports the end of a watch. `reason` is the realm's error, or `None` if no quorum confirmed the current revision. All events
+    /// below revision `next_revision` have been sent.
+    fn send_canceled(&mut self, cx: &mut Cx<'_>, watch_id: u64, reason: Option<Status>, next_revision: u64);
 }
 
 /// The watches of one connection.
 #[derive(Debug, Default)]
-pub struct Watching {
-    /// Sorted by watch number.
-    all: Vec<(u64, Handle)>,
-    /// The memory of these watches.
+pub struct WatchSet {
+    /// Each watch's id and handle, sorted by id.
+    entries: Vec<(u64, Handle)>,
+    /// The estimated memory use of these watches.
     bytes: usize,
     /// The number of pending history reads.
-    histories: u32,
+    history_reads: u32,
     /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
-    waiting: VecDeque<u64>,
+    suspended: VecDeque<u64>,
 }
 
 /// The parameters of a new watch.
 #[derive(Clone, Copy, Debug)]
-pub struct Want<'a> {
+pub struct WatchRequest<'a> {
     pub key: &'a [u8],
     /// The end of the range, encoded as in `ops::Delete`.
     pub end: &'a [u8],
     /// The first revision, or 0 to start after the current one.
     pub revision: u64,
     /// The number of events of that revision to skip.
-    pub sub: u32,
+    pub sub_revision: u32,
     /// Include each key's previous value.
-    pub before: bool,
+    pub with_previous: bool,
     /// The user whose permissions apply, or 0 for an anonymous client.
     pub user: u32,
 }
@@ -107,67 +114,68 @@ pub struct Want<'a> {
 #[derive(Debug)]
 struct Watch {
     conn: ConnId,
-    number: u64,
+    watch_id: u64,
     /// Events below this revision have been sent, or are not wanted.
-    next: u64,
-    /// Events of that revision that have been sent.
-    sub: u32,
-    wants_before: bool,
+    next_revision: u64,
+    /// The number of events of `next_revision` that have been sent.
+    sub_revision: u32,
+    with_previous: bool,
     user: u32,
-    opened: bool,
-    state: State,
+    is_confirmed: bool,
+    state: WatchState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum WatchState {
     CatchingUp,
-    /// Suspended until the connection has room for more output.
-    Waiting,
+    /// Waiting until the connection can accept more output.
+    Suspended,
     Live,
 }
 
-/// All watches of one door on one lane.
+/// All watches of one door on one edge.
 #[derive(Debug, Default)]
 pub struct Watches {
-    ranges: Ranges<Watch>,
-    /// The group being delivered: its matches, its encoded events, and the number of matches already sent.
+    ranges: IntervalTree<Watch>,
+    /// The matches of the event group being delivered. `events` holds the encoded events, and `sent_hits` counts the matches
+    /// already sent.
     hits: Vec<Hit>,
     events: Vec<u8>,
-    told: usize,
-    /// The offset of that group in the command's changes.
-    at: usize,
+    sent_hits: usize,
+    /// The offset of the current event group in the command's changes.
+    group_offset: usize,
     /// Watches of closed connections. They are removed gradually, because one connection may have thousands.
-    left: Vec<Watching>,
+    closed: Vec<WatchSet>,
 }
 
-impl Watching {
+impl WatchSet {
     pub fn len(&self) -> usize {
-        self.all.len()
+        self.entries.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.entries.is_empty()
     }
 
     pub fn bytes(&self) -> usize {
         self.bytes
-            + self.all.capacity() * size_of::<(u64, Handle)>()
-            + self.waiting.capacity() * size_of::<u64>()
+            + self.entries.capacity() * size_of::<(u64, Handle)>()
+            + self.suspended.capacity() * size_of::<u64>()
     }
 
-    /// The watch's position in `all`, or the position at which to insert it.
-    fn find(&self, number: u64) -> Result<usize, usize> {
-        self.all.binary_search_by_key(&number, |(known, _)| *known)
+    /// The watch's position in `entries`, or the position at which to insert it.
+    fn find(&self, watch_id: u64) -> Result<usize, usize> {
+        self.entries.binary_search_by_key(&watch_id, |(id, _)| *id)
     }
 
-    pub fn has(&self, number: u64) -> bool {
-        self.find(number).is_ok()
+    pub fn contains(&self, watch_id: u64) -> bool {
+        self.find(watch_id).is_ok()
     }
 
-    /// Queues a watch in `State::Waiting` to be resumed later.
-    fn wait(&mut self, cx: &mut Cx<'_>, number: u64) {
-        self.waiting.push_back(number);
-        cx.alarm_when_read();
+    /// Queues a watch in `WatchState::Suspended` to be resumed later.
+    fn suspend(&mut self, cx: &mut Cx<'_>, watch_id: u64) {
+        self.suspended.push_back(watch_id);
+        cx.alarm_when_drained();
     }
 }
 
@@ -180,208 +188,215 @@ impl Watches {
         self.ranges.is_empty()
     }
 
-    /// Adds a watch. `level` applies to the read of the current revision. Returns false if a limit is reached or the number is in
-    /// use.
+    /// Adds a watch. `consistency` applies to the read of the current revision. Returns false if a limit is reached or the id is
+    /// in use.
     pub fn open<S: Watcher>(
         &mut self,
         session: &mut S,
         cx: &mut Cx<'_>,
-        number: u64,
-        want: &Want<'_>,
-        level: Level,
+        watch_id: u64,
+        request: &WatchRequest<'_>,
+        consistency: Consistency,
     ) -> bool {
-        let watching = session.watching();
-        let Err(at) = watching.find(number) else { return false };
-        if self.ranges.len() >= WATCHES_MAX || watching.all.len() >= WATCHES_EACH {
+        let watch_set = session.watch_set();
+        let Err(index) = watch_set.find(watch_id) else { return false };
+        if self.ranges.len() >= WATCHES_MAX || watch_set.entries.len() >= WATCHES_PER_CONN_MAX {
             return false;
         }
-        let late = u64::from(planted::is(Bug::ResumeBehind) && want.revision > 0);
+        let skipped = u64::from(planted::is(Bug::ResumeBehind) && request.revision > 0);
         let watch = Watch {
             conn: cx.conn,
-            number,
-            next: want.revision + late,
-            sub: want.sub,
-            wants_before: want.before,
-            user: want.user,
-            opened: false,
-            state: State::CatchingUp,
+            watch_id,
+            next_revision: request.revision + skipped,
+            sub_revision: request.sub_revision,
+            with_previous: request.with_previous,
+            user: request.user,
+            is_confirmed: false,
+            state: WatchState::CatchingUp,
         };
-        let handle = match want.end {
-            [] => self.ranges.insert(want.key, Some(&[want.key, &[0]].concat()), watch),
-            [0] => self.ranges.insert(want.key, None, watch),
-            end => self.ranges.insert(want.key, Some(end), watch),
+        let handle = match request.end {
+            [] => self.ranges.insert(request.key, Some(&[request.key, &[0]].concat()), watch),
+            [0] => self.ranges.insert(request.key, None, watch),
+            end => self.ranges.insert(request.key, Some(end), watch),
         };
-        watching.all.insert(at, (number, handle));
-        let (bytes, mut freed) = (self.bytes_of(handle), 0);
-        watching.bytes += bytes;
-        // Otherwise clients could add watches faster than those of closed connections are removed.
-        while freed < bytes && self.has_left() {
-            freed += self.forget_some();
+        watch_set.entries.insert(index, (watch_id, handle));
+        let (bytes, mut freed) = (self.watch_bytes(handle), 0);
+        watch_set.bytes += bytes;
+        // Free at least as much as was added, so that clients cannot add watches faster than closed ones are removed.
+        while freed < bytes && self.has_pending_cleanup() {
+            freed += self.cleanup_step();
         }
-        if want.revision > 0 && !S::ASKS_NOW {
-            self.catch_up(session, cx, number, handle);
+        if request.revision > 0 && !S::NEEDS_CURRENT_REVISION {
+            self.catch_up(session, cx, watch_id, handle);
             return true;
         }
         // Use a history query, because that also makes this node start publishing changes.
-        let flags = if want.before { ops::flag::BEFORE } else { 0 };
-        let (key, end) = (want.key.to_vec(), want.end.to_vec());
-        let query = ops::Query::History(ops::History { key, end, flags, ..ops::History::default() }).encode();
-        cx.user = want.user;
-        cx.read(RealmId::Kv, level, OURS | NOW | number, |out| out.extend_from_slice(&query));
+        let flags = if request.with_previous { ops::flag::PREV_KV } else { 0 };
+        let (key, end) = (request.key.to_vec(), request.end.to_vec());
+        let query =
+            ops::Query::HistoryQuery(ops::HistoryQuery { key, end, flags, ..ops::HistoryQuery::default() })
+                .encode();
+        cx.user = request.user;
+        cx.read(RealmId::Kv, consistency, TOKEN_BIT | REVISION_READ_BIT | watch_id, |out| {
+            out.extend_from_slice(&query)
+        });
         true
     }
 
     /// Cancels a watch. If it existed, returns the revision below which all its events have been sent.
-    pub fn cancel<S: Watcher>(&mut self, session: &mut S, number: u64) -> Option<u64> {
-        let watching = session.watching();
-        let (_, handle) = watching.all.remove(watching.find(number).ok()?);
-        watching.bytes -= self.bytes_of(handle);
-        self.ranges.remove(handle).map(|watch| watch.next)
+    pub fn cancel<S: Watcher>(&mut self, session: &mut S, watch_id: u64) -> Option<u64> {
+        let watch_set = session.watch_set();
+        let (_, handle) = watch_set.entries.remove(watch_set.find(watch_id).ok()?);
+        watch_set.bytes -= self.watch_bytes(handle);
+        self.ranges.remove(handle).map(|watch| watch.next_revision)
     }
 
-    fn bytes_of(&self, handle: Handle) -> usize {
+    fn watch_bytes(&self, handle: Handle) -> usize {
         self.ranges.range(handle).map_or(0, |(key, end)| WATCH_BYTES + key.len() + end.map_or(0, <[u8]>::len))
     }
 
-    /// Queues the watches of a closed connection for removal by `forget_some`.
-    pub fn leave(&mut self, watching: &mut Watching) {
-        if !watching.is_empty() {
-            self.left.push(std::mem::take(watching));
+    /// Queues the watches of a closed connection for removal by `cleanup_step`.
+    pub fn on_closed(&mut self, watch_set: &mut WatchSet) {
+        if !watch_set.is_empty() {
+            self.closed.push(std::mem::take(watch_set));
         }
     }
 
-    pub fn has_left(&self) -> bool {
-        !self.left.is_empty()
+    pub fn has_pending_cleanup(&self) -> bool {
+        !self.closed.is_empty()
     }
 
-    /// Removes one watch of a closed connection, and returns its memory.
-    pub fn forget_some(&mut self) -> usize {
-        let Some((_, handle)) = self.left.last_mut().and_then(|gone| gone.all.pop()) else {
-            self.left.pop();
+    /// Removes one watch of a closed connection, and returns the number of bytes freed.
+    pub fn cleanup_step(&mut self) -> usize {
+        let Some((_, handle)) = self.closed.last_mut().and_then(|set| set.entries.pop()) else {
+            self.closed.pop();
             return 0;
         };
-        let bytes = self.bytes_of(handle);
+        let bytes = self.watch_bytes(handle);
         self.ranges.remove(handle);
         bytes
     }
 
     /// Whether this watch has caught up, so that it receives the changes after `revision` as they happen.
-    pub fn is_live(&self, watching: &Watching, number: u64, revision: u64) -> bool {
-        let handle = watching.find(number).ok().map(|at| watching.all[at].1);
+    pub fn is_live(&self, watch_set: &WatchSet, watch_id: u64, revision: u64) -> bool {
+        let handle = watch_set.find(watch_id).ok().map(|index| watch_set.entries[index].1);
         handle
-            .and_then(|handle| self.ranges.at(handle))
-            .is_some_and(|watch| watch.state == State::Live && watch.next <= revision + 1)
+            .and_then(|handle| self.ranges.get(handle))
+            .is_some_and(|watch| watch.state == WatchState::Live && watch.next_revision <= revision + 1)
     }
 
-    /// Reads the next slice of a watch's history, or suspends the watch if the connection has no room.
-    fn catch_up<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, number: u64, handle: Handle) {
-        if session.watching().histories >= HISTORIES_MAX || session.is_full(cx, number) {
-            self.watch(handle).state = State::Waiting;
-            return session.watching().wait(cx, number);
+    /// Reads the next page of a watch's history. Suspends the watch instead if the connection has too much unsent output or too
+    /// many pending reads.
+    fn catch_up<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, watch_id: u64, handle: Handle) {
+        if session.watch_set().history_reads >= HISTORY_READS_MAX || session.is_full(cx, watch_id) {
+            self.watch_mut(handle).state = WatchState::Suspended;
+            return session.watch_set().suspend(cx, watch_id);
         }
-        session.watching().histories += 1;
-        let query = self.history(handle);
-        cx.user = self.watch(handle).user;
-        cx.read(RealmId::Kv, Level::Local, OURS | number, |out| out.extend_from_slice(&query));
+        session.watch_set().history_reads += 1;
+        let query = self.history_query(handle);
+        cx.user = self.watch_mut(handle).user;
+        cx.read(RealmId::Kv, Consistency::Local, TOKEN_BIT | watch_id, |out| out.extend_from_slice(&query));
     }
 
-    /// The query for a watch's next slice of history.
-    fn history(&self, handle: Handle) -> Vec<u8> {
+    /// The query for a watch's next page of history.
+    fn history_query(&self, handle: Handle) -> Vec<u8> {
         let (key, end) = self.ranges.range(handle).expect("a session's watch is open");
-        let watch = self.ranges.at(handle).expect("a session's watch is open");
-        let history = ops::History {
+        let watch = self.ranges.get(handle).expect("a session's watch is open");
+        let history = ops::HistoryQuery {
             key: key.to_vec(),
             end: end.map_or(vec![0], <[u8]>::to_vec),
-            revision: watch.next,
-            sub: watch.sub,
-            flags: if watch.wants_before { ops::flag::BEFORE } else { 0 },
+            revision: watch.next_revision,
+            sub_revision: watch.sub_revision,
+            flags: if watch.with_previous { ops::flag::PREV_KV } else { 0 },
         };
-        ops::Query::History(history).encode()
+        ops::Query::HistoryQuery(history).encode()
     }
 
-    fn watch(&mut self, handle: Handle) -> &mut Watch {
-        self.ranges.at_mut(handle).expect("a session's watch is open")
+    fn watch_mut(&mut self, handle: Handle) -> &mut Watch {
+        self.ranges.get_mut(handle).expect("a session's watch is open")
     }
 
-    /// Resumes suspended watches, oldest first, while the connection has room. Call this whenever the client may have read some
-    /// output.
-    pub fn go_on<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
-        for _ in 0..session.watching().waiting.len() {
-            if session.watching().histories >= HISTORIES_MAX || cx.out_len() > UNREAD_MAX {
+    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this whenever the client may have
+    /// read some output.
+    pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
+        for _ in 0..session.watch_set().suspended.len() {
+            if session.watch_set().history_reads >= HISTORY_READS_MAX || cx.out_len() > UNSENT_BYTES_MAX {
                 break;
             }
-            let Some(number) = session.watching().waiting.pop_front() else { break };
-            let watching = session.watching();
-            let Ok(at) = watching.find(number) else { continue }; // Cancelled meanwhile.
-            let handle = watching.all[at].1;
-            if self.watch(handle).state != State::Waiting {
+            let Some(watch_id) = session.watch_set().suspended.pop_front() else { break };
+            let watch_set = session.watch_set();
+            let Ok(index) = watch_set.find(watch_id) else { continue }; // Cancelled meanwhile.
+            let handle = watch_set.entries[index].1;
+            if self.watch_mut(handle).state != WatchState::Suspended {
                 continue;
             }
-            if session.is_full(cx, number) {
-                cx.spend(work::RECORD);
-                session.watching().waiting.push_back(number);
+            if session.is_full(cx, watch_id) {
+                cx.spend(work::RECORD_COST);
+                session.watch_set().suspended.push_back(watch_id);
                 continue;
             }
-            self.watch(handle).state = State::CatchingUp;
-            self.catch_up(session, cx, number, handle);
+            self.watch_mut(handle).state = WatchState::CatchingUp;
+            self.catch_up(session, cx, watch_id, handle);
         }
-        if !session.watching().waiting.is_empty() {
-            cx.alarm_when_read();
+        if !session.watch_set().suspended.is_empty() {
+            cx.alarm_when_drained();
         }
     }
 
-    /// Handles the answer to a read whose token has the bit `OURS`.
-    pub fn on_answer<S: Watcher>(
+    /// Handles the result of a read whose token has `TOKEN_BIT` set.
+    pub fn on_read_result<S: Watcher>(
         &mut self,
         session: &mut S,
         cx: &mut Cx<'_>,
         token: u64,
-        answer: Option<&[u8]>,
+        response: Option<&[u8]>,
     ) {
-        let (number, asked_now) = (token & (NOW - 1), token & NOW != 0);
-        let watching = session.watching();
-        watching.histories -= u32::from(!asked_now);
-        if let Ok(at) = watching.find(number) {
-            let handle = watching.all[at].1;
-            let gone_on = match answer {
-                Some(answer) if asked_now => self.on_now(session, cx, handle, answer).map_err(Some),
-                Some(answer) => self.on_history(session, cx, handle, answer).map_err(Some),
+        let (watch_id, is_revision_read) = (token & (REVISION_READ_BIT - 1), token & REVISION_READ_BIT != 0);
+        let watch_set = session.watch_set();
+        watch_set.history_reads -= u32::from(!is_revision_read);
+        if let Ok(index) = watch_set.find(watch_id) {
+            let handle = watch_set.entries[index].1;
+            let result = match response {
+                Some(response) if is_revision_read => {
+                    self.on_current_revision(session, cx, handle, response).map_err(Some)
+                }
+                Some(response) => self.on_history(session, cx, handle, response).map_err(Some),
                 None => Err(None),
             };
-            if let Err(why) = gone_on {
-                let next = self.cancel(session, number).unwrap_or_default();
-                session.say_ended(cx, number, why, next);
+            if let Err(reason) = result {
+                let next_revision = self.cancel(session, watch_id).unwrap_or_default();
+                session.send_canceled(cx, watch_id, reason, next_revision);
             }
         }
-        self.go_on(session, cx);
+        self.resume(session, cx);
     }
 
-    /// Handles the answer with the current revision. A watch without a start revision starts after it.
-    fn on_now<S: Watcher>(
+    /// Handles the response that carries the current revision. A watch without a start revision starts at the next one.
+    fn on_current_revision<S: Watcher>(
         &mut self,
         session: &mut S,
         cx: &mut Cx<'_>,
         handle: Handle,
-        answer: &[u8],
+        response: &[u8],
     ) -> Result<(), Status> {
-        let now = told::reply(answer)?.revision;
-        let watch = self.watch(handle);
-        if watch.next == 0 {
-            watch.next = now + 1;
+        let current_revision = events::parse_reply(response)?.revision;
+        let watch = self.watch_mut(handle);
+        if watch.next_revision == 0 {
+            watch.next_revision = current_revision + 1;
         }
-        watch.say_opened(session, cx, Some(now));
-        self.follow(session, cx, handle, now);
+        watch.send_created(session, cx, Some(current_revision));
+        self.advance(session, cx, handle, current_revision);
         Ok(())
     }
 
-    /// Makes the watch live if it has passed `revision`, the state's revision at the last answer. Otherwise reads more history.
-    fn follow<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, handle: Handle, revision: u64) {
-        let watch = self.watch(handle);
-        if watch.next > revision || (watch.next > 1 && planted::is(Bug::LiveTooSoon)) {
-            watch.state = State::Live;
+    /// Makes the watch live if it has passed `revision`, the store's revision in the last response. Otherwise reads more history.
+    fn advance<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, handle: Handle, revision: u64) {
+        let watch = self.watch_mut(handle);
+        if watch.next_revision > revision || (watch.next_revision > 1 && planted::is(Bug::LiveTooSoon)) {
+            watch.state = WatchState::Live;
         } else {
-            let number = watch.number;
-            self.catch_up(session, cx, number, handle);
+            let watch_id = watch.watch_id;
+            self.catch_up(session, cx, watch_id, handle);
         }
     }
 
@@ -390,102 +405,105 @@ impl Watches {
         session: &mut S,
         cx: &mut Cx<'_>,
         handle: Handle,
-        answer: &[u8],
+        response: &[u8],
     ) -> Result<(), Status> {
-        let watch = self.watch(handle);
-        let found = told::reply(answer);
-        if found == Err(Status::FutureRevision) {
-            watch.say_opened(session, cx, None);
-            watch.state = State::Live; // The watch starts in the future.
+        let watch = self.watch_mut(handle);
+        let result = events::parse_reply(response);
+        if result == Err(Status::FutureRevision) {
+            watch.send_created(session, cx, None);
+            watch.state = WatchState::Live; // The watch starts in the future.
             return Ok(());
         }
-        let Reply { revision, body, .. } = found?;
-        let slice = Slice::open(body, revision).ok_or(Status::Malformed)?;
-        watch.say_opened(session, cx, None);
-        session.say_history(cx, watch.number, &slice);
+        let Reply { revision, body, .. } = result?;
+        let page = HistoryPage::parse(body, revision).ok_or(Status::Malformed)?;
+        watch.send_created(session, cx, None);
+        session.send_history(cx, watch.watch_id, &page);
         // Never move a watch back before its start revision, which may be in the future.
-        (watch.next, watch.sub) = (watch.next.max(slice.next), slice.sub);
-        self.follow(session, cx, handle, revision);
+        (watch.next_revision, watch.sub_revision) =
+            (watch.next_revision.max(page.next_revision), page.sub_revision);
+        self.advance(session, cx, handle, revision);
         Ok(())
     }
 
     /// Delivers one command's changes. Each group is one revision and goes to each watch in one piece. Returns false if it must
     /// be called again.
-    pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], crowd: &mut impl Crowd<S>) -> bool {
+    pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], sessions: &mut impl SessionAccess<S>) -> bool {
         if self.ranges.is_empty() {
-            (self.at, self.told) = (0, 0);
+            (self.group_offset, self.sent_hits) = (0, 0);
             self.hits.clear();
             return true;
         }
-        let mut rest = &changes[self.at..];
-        while let Some(group) = Group::take(&mut rest) {
-            let has_events = group.events != ops::EVENTS_UNTOLD;
+        let mut rest = &changes[self.group_offset..];
+        while let Some(group) = EventGroup::decode(&mut rest) {
+            let has_events = group.event_count != ops::EVENTS_OMITTED;
             let mut visited =
                 if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
             if !has_events || visited > MATCHES_MAX {
                 visited += self.ranges.len();
-                let all: Vec<Handle> = self.ranges.all().map(|(handle, _)| handle).collect();
-                all.into_iter().for_each(|handle| self.look_up(handle, group.revision, crowd));
+                let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
+                handles.into_iter().for_each(|handle| self.resync(handle, group.revision, sessions));
             } else {
                 let (hits, events) = (std::mem::take(&mut self.hits), std::mem::take(&mut self.events));
-                let mut through = true;
-                for run in hits[self.told..].chunk_by(|a, b| a.handle == b.handle) {
-                    through = crowd.has_time(0);
-                    if !through {
+                let mut has_budget = true;
+                for watch_hits in hits[self.sent_hits..].chunk_by(|a, b| a.handle == b.handle) {
+                    has_budget = sessions.has_budget(0);
+                    if !has_budget {
                         break;
                     }
-                    self.tell(group.revision, run, &events, crowd);
-                    self.told += run.len();
+                    self.deliver(group.revision, watch_hits, &events, sessions);
+                    self.sent_hits += watch_hits.len();
                 }
                 (self.hits, self.events) = (hits, events);
-                if !through {
+                if !has_budget {
                     return false;
                 }
                 self.hits.clear();
-                self.told = 0;
+                self.sent_hits = 0;
             }
-            self.at = changes.len() - rest.len();
+            self.group_offset = changes.len() - rest.len();
             // Watches that are not live get no event, but finding them takes time as well.
-            if visited > FREE_VISITS && !crowd.has_time(visited * work::RECORD / 4) {
+            if visited > FREE_VISITS && !sessions.has_budget(visited * work::RECORD_COST / 4) {
                 return false;
             }
         }
-        self.at = 0;
+        self.group_offset = 0;
         true
     }
 
     /// After a snapshot has replaced the state, makes all live watches read the skipped changes from history.
-    pub fn on_jump<S: Watcher>(&mut self, crowd: &mut impl Crowd<S>) {
+    pub fn resync_all<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
         if planted::is(Bug::JumpUntold) {
             return;
         }
-        let all: Vec<(Handle, u64)> = self.ranges.all().map(|(handle, watch)| (handle, watch.next)).collect();
-        all.into_iter().for_each(|(handle, next)| self.look_up(handle, next, crowd));
+        let handles: Vec<(Handle, u64)> =
+            self.ranges.iter().map(|(handle, watch)| (handle, watch.next_revision)).collect();
+        handles.into_iter().for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));
     }
 
     /// Switches a live watch back to reading history, starting at `revision`.
-    fn look_up<S: Watcher>(&mut self, handle: Handle, revision: u64, crowd: &mut impl Crowd<S>) {
-        let watch = self.watch(handle);
-        if watch.state != State::Live || revision < watch.next {
+    fn resync<S: Watcher>(&mut self, handle: Handle, revision: u64, sessions: &mut impl SessionAccess<S>) {
+        let watch = self.watch_mut(handle);
+        if watch.state != WatchState::Live || revision < watch.next_revision {
             return; // The watch is already catching up, or starts later.
         }
-        (watch.state, watch.next, watch.sub) = (State::CatchingUp, revision, 0);
-        let (conn, number) = (watch.conn, watch.number);
-        crowd.visit(conn, |session, cx| self.catch_up(session, cx, number, handle));
+        (watch.state, watch.next_revision, watch.sub_revision) = (WatchState::CatchingUp, revision, 0);
+        let (conn, watch_id) = (watch.conn, watch.watch_id);
+        sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
     }
 
-    /// Matches a group's events against the watches. Sorts the hits by connection, watch and event. Returns the number of
-    /// matches that were skipped because their watch does not take the event now. Beyond `MATCHES_MAX`, all are skipped.
-    fn find_hits<S: Watcher>(&mut self, group: &Group<'_>) -> usize {
+    /// Matches a group's events against the watches, and sorts the hits by connection, watch and event. Returns the number of
+    /// matches skipped because the watch is not live or does not need this revision. If there are more than `MATCHES_MAX`
+    /// matches, all are skipped.
+    fn find_hits<S: Watcher>(&mut self, group: &EventGroup<'_>) -> usize {
         let mut skipped = 0;
         self.hits.clear();
         self.events.clear();
         let mut rest = group.bytes;
-        while let Some((event, before)) = Record::take_event(&mut rest) {
-            let (begin, hits) = (self.hits.len(), &mut self.hits);
+        while let Some((event, previous)) = Record::decode_event(&mut rest) {
+            let (first_hit, hits) = (self.hits.len(), &mut self.hits);
             self.ranges.find(event.key, |handle, watch| {
-                if watch.is_told(group.revision) {
-                    hits.push(Hit { conn: watch.conn, handle, bytes: [0; 3], deletion: false });
+                if watch.accepts(group.revision) {
+                    hits.push(Hit { conn: watch.conn, handle, offsets: [0; 3], is_deletion: false });
                 } else {
                     skipped += 1;
                 }
@@ -493,43 +511,54 @@ impl Watches {
             if hits.len() + skipped > MATCHES_MAX {
                 return skipped + std::mem::take(hits).len();
             }
-            if hits.len() > begin {
+            if hits.len() > first_hit {
                 let start = self.events.len();
-                let end = start + S::encode(&event, before.as_ref(), &mut self.events);
-                let bytes = [start, end, self.events.len()].map(|at| at as u32);
-                let deletion = event.is_deletion();
-                hits[begin..].iter_mut().for_each(|hit| *hit = Hit { bytes, deletion, ..*hit });
+                let end = start + S::encode(&event, previous.as_ref(), &mut self.events);
+                let offsets = [start, end, self.events.len()].map(|offset| offset as u32);
+                let is_deletion = event.is_deletion();
+                hits[first_hit..].iter_mut().for_each(|hit| *hit = Hit { offsets, is_deletion, ..*hit });
             }
         }
         self.hits.sort_unstable();
         skipped
     }
 
-    fn tell<S: Watcher>(&mut self, revision: u64, run: &[Hit], events: &[u8], crowd: &mut impl Crowd<S>) {
+    fn deliver<S: Watcher>(
+        &mut self,
+        revision: u64,
+        watch_hits: &[Hit],
+        events: &[u8],
+        sessions: &mut impl SessionAccess<S>,
+    ) {
         // Since the last turn, the watch may have been closed and its handle reused.
-        let watch = self.ranges.at_mut(run[0].handle);
-        let Some(watch) = watch.filter(|watch| watch.is_told(revision)) else { return };
-        crowd.visit(watch.conn, |session: &mut S, cx| {
-            if session.is_full(cx, watch.number) {
-                (watch.state, watch.next, watch.sub) = (State::Waiting, revision, 0);
-                return session.watching().wait(cx, watch.number);
+        let watch = self.ranges.get_mut(watch_hits[0].handle);
+        let Some(watch) = watch.filter(|watch| watch.accepts(revision)) else { return };
+        sessions.with_session(watch.conn, |session: &mut S, cx| {
+            if session.is_full(cx, watch.watch_id) {
+                (watch.state, watch.next_revision, watch.sub_revision) = (WatchState::Suspended, revision, 0);
+                return session.watch_set().suspend(cx, watch.watch_id);
             }
-            session.say_events(cx, watch.number, revision, Events::new(run, events, watch.wants_before));
-            watch.next = revision + 1;
+            session.send_events(
+                cx,
+                watch.watch_id,
+                revision,
+                Events::new(watch_hits, events, watch.with_previous),
+            );
+            watch.next_revision = revision + 1;
         });
     }
 }
 
 impl Watch {
     /// Whether the watch is live and still needs this revision.
-    fn is_told(&self, revision: u64) -> bool {
-        self.state == State::Live && revision >= self.next
+    fn accepts(&self, revision: u64) -> bool {
+        self.state == WatchState::Live && revision >= self.next_revision
     }
 
     /// Confirms the watch once, before its first event.
-    fn say_opened<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, now: Option<u64>) {
-        if !std::mem::replace(&mut self.opened, true) {
-            session.say_opened(cx, self.number, self.next, now);
+    fn send_created<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, current_revision: Option<u64>) {
+        if !std::mem::replace(&mut self.is_confirmed, true) {
+            session.send_created(cx, self.watch_id, self.next_revision, current_revision);
         }
     }
 }

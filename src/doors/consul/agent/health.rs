@@ -1,16 +1,16 @@
 //! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status for load balancers.
 
 use quorate_realms::catalog::records::{Check, Service};
-use quorate_realms::catalog::rules::{Access, On};
-use quorate_realms::catalog::{HOST, State};
+use quorate_realms::catalog::rules::{Access, Resource};
+use quorate_realms::catalog::{SERF_CHECK_ID, State};
 
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use crate::context::Context;
+use crate::error::ApiError;
 use crate::health;
-use crate::json::{Object, put_list, put_text};
+use crate::json::{ObjectWriter, put_list, put_text};
 use crate::progress::{Progress, ReadResult};
-use crate::records::fields;
-use crate::refusal::Refused;
+use crate::records::parse_fields;
 use crate::reply::Reply;
 use crate::request::Request;
 
@@ -24,7 +24,7 @@ enum Health {
 }
 
 impl Health {
-    fn of(check: &Check<'_>) -> Health {
+    fn from_check(check: &Check<'_>) -> Health {
         match check.status {
             _ if check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE) => {
                 Health::Maintenance
@@ -39,18 +39,25 @@ impl Health {
         ["passing", "warning", "critical", "maintenance"][self as usize]
     }
 
-    fn code(self) -> u16 {
+    fn http_status(self) -> u16 {
         [200, 429, 503, 503][self as usize]
     }
 }
 
 /// The checks of a service and its node, except `serfHealth`.
-fn checks_of<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
-    health::instance_checks(state, node, service).filter(|check| check.id != HOST)
+fn service_checks<'a>(
+    state: &'a State,
+    node: &str,
+    service: &str,
+) -> impl Iterator<Item = Check<'a>> + use<'a> {
+    health::instance_checks(state, node, service).filter(|check| check.id != SERF_CHECK_ID)
 }
 
-fn worst(state: &State, node: &str, service: &str) -> Health {
-    checks_of(state, node, service).map(|check| Health::of(&check)).max().unwrap_or(Health::Passing)
+fn aggregated_health(state: &State, node: &str, service: &str) -> Health {
+    service_checks(state, node, service)
+        .map(|check| Health::from_check(&check))
+        .max()
+        .unwrap_or(Health::Passing)
 }
 
 fn wants_text(request: &Request) -> bool {
@@ -61,24 +68,24 @@ fn wants_text(request: &Request) -> bool {
 fn set_status(request: &Request, reply: &mut Reply, code: u16, status: String) {
     reply.status = code;
     if wants_text(request) {
-        reply.kind = "text/plain";
+        reply.content_type = "text/plain";
         reply.body = status.clone().into_bytes();
     }
-    reply.header("X-Consul-Reason", status);
+    reply.add_header("X-Consul-Reason", status);
 }
 
 pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let host = context.agent(request, state)?;
+    let host = context.agent_host(request, state)?;
     let id = String::from_utf8_lossy(request.key());
     if id.is_empty() {
-        return Err(Refused::new(500, "Missing serviceID"));
+        return Err(ApiError::new(500, "Missing serviceID"));
     }
     match state.service(&host.name, &id) {
         Some(service) => {
-            context.needs(On::Service, Access::ToRead, service.name)?;
-            let health = worst(state, &host.name, service.id);
-            put(&mut reply.body, context, state, &host.name, &service);
-            set_status(request, reply, health.code(), health.name().into());
+            context.require(Resource::Service, Access::ToRead, service.name)?;
+            let health = aggregated_health(state, &host.name, service.id);
+            put_service_health(&mut reply.body, context, state, &host.name, &service);
+            set_status(request, reply, health.http_status(), health.name().into());
         }
         None => {
             reply.body.extend_from_slice(br#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#);
@@ -93,36 +100,42 @@ const RESPONSE_MAX: usize = 4 << 20;
 
 /// Reports the worst status among the host's instances of the service.
 pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let host = context.agent(request, state)?;
+    let host = context.agent_host(request, state)?;
     let name = String::from_utf8_lossy(request.key());
     if name.is_empty() {
-        return Err(Refused::new(500, "Missing service Name"));
+        return Err(ApiError::new(500, "Missing service Name"));
     }
-    context.needs(On::Service, Access::ToRead, &*name)?;
-    let all: Vec<_> =
-        state.services_of(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name)).collect();
-    put_list(&mut reply.body, &all, |out, service| {
+    context.require(Resource::Service, Access::ToRead, &*name)?;
+    let instances: Vec<_> =
+        state.node_services(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name)).collect();
+    put_list(&mut reply.body, &instances, |out, service| {
         if out.len() <= RESPONSE_MAX {
-            put(out, context, state, &host.name, service);
+            put_service_health(out, context, state, &host.name, service);
         }
     });
     if reply.body.len() > RESPONSE_MAX {
-        return Err(Refused::new(500, "the response is too large; use /v1/health/service/NAME"));
+        return Err(ApiError::new(500, "the response is too large; use /v1/health/service/NAME"));
     }
-    match all.iter().map(|service| worst(state, &host.name, service.id)).max() {
-        Some(health) => set_status(request, reply, health.code(), health.name().into()),
+    match instances.iter().map(|service| aggregated_health(state, &host.name, service.id)).max() {
+        Some(health) => set_status(request, reply, health.http_status(), health.name().into()),
         None => set_status(request, reply, 404, format!("ServiceName {name} Not Found")),
     }
     Ok(Progress::Done)
 }
 
-fn put(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, service: &Service<'_>) {
-    let mut object = Object::begin(out);
-    object.text("AggregatedStatus", worst(state, node, service.id).name());
-    services::put(object.name("Service"), context, service, "");
+fn put_service_health(
+    out: &mut Vec<u8>,
+    context: &Context<'_>,
+    state: &State,
+    node: &str,
+    service: &Service<'_>,
+) {
+    let mut object = ObjectWriter::begin(out);
+    object.text("AggregatedStatus", aggregated_health(state, node, service.id).name());
+    services::put_agent_service(object.field("Service"), context, service, "");
     put_list(
-        object.name("Checks"),
-        health::shown_checks(node, service, checks_of(state, node, service.id)),
+        object.field("Checks"),
+        health::limit_checks(node, service, service_checks(state, node, service.id)),
         |out, check| {
             put_check(
                 out,
@@ -137,23 +150,23 @@ fn put(out: &mut Vec<u8>, context: &Context<'_>, state: &State, node: &str, serv
 }
 
 /// This endpoint always shows an empty definition.
-const DEFINITION: &str = r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#;
+const EMPTY_DEFINITION: &str = r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#;
 
 fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, tags: &str) {
-    let shown = fields(check.body);
-    let mut object = Object::begin(out);
+    let body = parse_fields(check.body);
+    let mut object = ObjectWriter::begin(out);
     object.text("Node", node);
     object.text("CheckID", check.id);
-    put_text(object.name("Name"), shown["Name"].as_str().unwrap_or_default());
+    put_text(object.field("Name"), body["Name"].as_str().unwrap_or_default());
     object.text("Status", check.status);
-    put_text(object.name("Notes"), shown["Notes"].as_str().unwrap_or_default());
+    put_text(object.field("Notes"), body["Notes"].as_str().unwrap_or_default());
     object.text("Output", check.output);
     object.text("ServiceID", check.service);
     object.text("ServiceName", service);
     object.raw("ServiceTags", if service.is_empty() || tags == "[]" { "null" } else { tags });
     object.text("Type", "");
     object.number("ExposedPort", 0);
-    object.raw("Definition", DEFINITION);
+    object.raw("Definition", EMPTY_DEFINITION);
     object.number("CreateIndex", 0);
     object.number("ModifyIndex", 0);
     object.end();

@@ -2,31 +2,31 @@
 
 pub mod checks;
 pub mod clients;
-pub mod facts;
 pub mod health;
 pub mod monitor;
 pub mod services;
+pub mod telemetry;
 
 use std::sync::atomic::Ordering;
 
 use quorate_realms::Member;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{CRITICAL, Node};
-use quorate_realms::catalog::rules::On;
-use quorate_realms::catalog::tables::Place;
-use quorate_realms::catalog::{HOST, State};
+use quorate_realms::catalog::rules::Resource;
+use quorate_realms::catalog::tables::TableId;
+use quorate_realms::catalog::{SERF_CHECK_ID, State};
 
-use crate::config::{Guard, VERSION};
+use crate::config::{AclMode, VERSION};
 use crate::context::Context;
-use crate::json::{Object, put_value};
-use crate::lists::Source;
-use crate::ops::{Ops, Plan, WriteResult, respond_empty};
+use crate::error::{ApiError, decode_error};
+use crate::json::{ObjectWriter, put_value};
+use crate::lists::ListSource;
+use crate::ops::{Ops, WritePlan, WriteResult, respond_empty};
 use crate::progress::{Progress, ReadResult, ready};
-use crate::records::fields;
-use crate::refusal::{Refused, decode_error};
+use crate::records::parse_fields;
 use crate::reply::Reply;
 use crate::request::{Request, Via};
-use crate::{host, rows, shapes};
+use crate::{filter_fields, host, schema};
 
 /// Serf's member status codes.
 const ALIVE: u64 = 1;
@@ -37,23 +37,23 @@ const FAILED: u64 = 4;
 /// Lists the servers, and then the client agents. Hosts without an agent are not members.
 pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let is_wan = request.param("wan").is_some_and(|wan| !wan.is_empty());
-    let servers = context.standing.members.iter().zip(0..).filter_map(|(member, nth)| {
+    let servers = context.cluster_view.members.iter().zip(0..).filter_map(|(member, index)| {
         let name = context
-            .node_of(member.node, state)
-            .map_or(host::usual_name(member.node), |node| node.name.into());
+            .member_node(member.node, state)
+            .map_or(host::default_node_name(member.node), |node| node.name.into());
         let mut row = Vec::new();
         put_member(&mut row, context, member, state, is_wan);
-        context.can_read(On::Node, name).then_some(((0.0, nth), Vec::new(), row))
+        context.can_read(Resource::Node, name).then_some(((0.0, index), Vec::new(), row))
     });
-    reply.sort_also(servers);
-    let source = Source::named(state, Place::Nodes, &[]);
-    ready!(reply.sort(&source, |place| {
-        clients::health(state, source.node(place)).filter(|_| !is_wan).map(|_| (1.0, 0))
+    reply.add_extra_rows(servers);
+    let source = ListSource::by_names(state, TableId::Nodes, &[]);
+    ready!(reply.sort(&source, |key| {
+        clients::serf_check(state, source.node_name(key)).filter(|_| !is_wan).map(|_| (1.0, 0))
     }));
-    reply.list(request, rows::MEMBER, &source, |rows, place, record| match place {
+    reply.list(request, filter_fields::MEMBER, &source, |rows, key, record| match key {
         [] => rows.add(|out| out.extend_from_slice(record)),
         _ => {
-            let node = Node::open(record).filter(|node| context.can_read(On::Node, node.name));
+            let node = Node::open(record).filter(|node| context.can_read(Resource::Node, node.name));
             node.iter().for_each(|node| rows.add(|out| put_client_member(out, context, node, state)));
         }
     })
@@ -61,31 +61,33 @@ pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &
 
 /// With `is_wan`, the member's name includes its datacenter.
 fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: &State, is_wan: bool) {
-    let id = host::id_of(context.standing.cluster, member.node);
-    let (default, (address, port)) = (host::usual_name(member.node), host::place(&member.address));
-    let known = context.node_of(member.node, state);
-    let node = known.unwrap_or(Node { name: &default, address: &address, ..Node::default() });
+    let id = host::member_uuid(context.cluster_view.cluster, member.node);
+    let (default_name, (address, port)) =
+        (host::default_node_name(member.node), host::split_address(&member.address));
+    let registered = context.member_node(member.node, state);
+    let node = registered.unwrap_or(Node { name: &default_name, address: &address, ..Node::default() });
     let has_left = host::has_left(state, node.name);
-    let status = match member.node == context.standing.me || state.server_timer(node.name).is_some() {
+    let status = match member.node == context.cluster_view.node_id || state.server_timer(node.name).is_some()
+    {
         true if has_left => LEAVING,
         true => ALIVE,
-        false if has_left || known.is_none() => LEFT,
+        false if has_left || registered.is_none() => LEFT,
         false => FAILED,
     };
-    let mut object = Object::begin(out);
+    let mut object = ObjectWriter::begin(out);
     object.text(
         "Name",
         &if is_wan { format!("{}.{}", node.name, context.datacenter()) } else { node.name.into() },
     );
     object.text("Addr", node.address);
     object.number("Port", port.into());
-    let mut tags = Object::begin(object.name("Tags"));
+    let mut tags = ObjectWriter::begin(object.field("Tags"));
     let (build, port) = (format!("{VERSION}:"), port.to_string());
     for (name, value) in [
         ("acls", "0"),
         ("build", &build),
         ("dc", context.datacenter()),
-        ("id", known.map_or(&*id, |node| node.id)),
+        ("id", registered.map_or(&*id, |node| node.id)),
         ("port", &port),
         ("raft_vsn", "3"),
         ("role", "consul"),
@@ -112,65 +114,66 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
 }
 
 pub fn read_self(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let host = context.agent(request, state)?;
+    let host = context.agent_host(request, state)?;
     let node = state.node(&host.name).unwrap_or(Node {
         name: &host.name,
         address: &host.address,
         ..Node::default()
     });
-    let mut object = Object::begin(&mut reply.body);
-    let mut config = Object::begin(object.name("Config"));
+    let mut object = ObjectWriter::begin(&mut reply.body);
+    let mut config = ObjectWriter::begin(object.field("Config"));
     config.text("Datacenter", context.datacenter());
     config.text("PrimaryDatacenter", context.datacenter());
     config.text("NodeName", node.name);
     config.text("NodeID", node.id);
     config.text("Revision", "");
-    config.bool("Server", host.is_here);
+    config.bool("Server", host.is_local);
     config.text("Version", VERSION);
     config.text("BuildDate", "1970-01-01T00:00:01Z");
     config.end();
     object.raw("DebugConfig", r#"{"EnableDebug":false}"#); // `consul debug` fails without this field.
     object.raw("Coord", r#"{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#);
-    let me = context.standing.members.iter().find(|member| member.node == context.standing.me);
-    match me.filter(|_| host.is_here) {
-        Some(me) => put_member(object.name("Member"), context, me, state, false),
-        None => put_client_member(object.name("Member"), context, &node, state),
+    let local_member =
+        context.cluster_view.members.iter().find(|member| member.node == context.cluster_view.node_id);
+    match local_member.filter(|_| host.is_local) {
+        Some(local_member) => put_member(object.field("Member"), context, local_member, state, false),
+        None => put_client_member(object.field("Member"), context, &node, state),
     }
-    let mut stats = Object::begin(object.name("Stats"));
+    let mut stats = ObjectWriter::begin(object.field("Stats"));
     let is_server = !matches!(request.via, Via::Agent(_));
-    let leads = is_server && context.standing.leader == Some(context.standing.me);
-    let mut consul = Object::begin(stats.name("consul"));
-    consul.text("leader", if leads { "true" } else { "false" });
+    let is_leader = is_server && context.cluster_view.leader == Some(context.cluster_view.node_id);
+    let mut consul = ObjectWriter::begin(stats.field("consul"));
+    consul.text("leader", if is_leader { "true" } else { "false" });
     consul.text("server", if is_server { "true" } else { "false" });
     consul.end();
     stats.end();
-    let meta = fields(node.body).remove("Meta").unwrap_or_default();
-    put_value(object.name("Meta"), &meta);
+    let meta = parse_fields(node.body).remove("Meta").unwrap_or_default();
+    put_value(object.field("Meta"), &meta);
     object.raw("xDS", "null");
     object.end();
     Ok(Progress::Done)
 }
 
-/// Writes a client's host as the member that its agent is, or would be.
+/// Writes a client host in the format of a Serf member, whether or not the host runs an agent.
 fn put_client_member(out: &mut Vec<u8>, context: &Context<'_>, node: &Node<'_>, state: &State) {
-    let mut object = Object::begin(out);
+    let mut object = ObjectWriter::begin(out);
     object.text("Name", node.name);
     object.text("Addr", node.address);
     object.number("Port", 0);
-    let (mut tags, build) = (Object::begin(object.name("Tags")), format!("{VERSION}:"));
+    let (mut tags, build) = (ObjectWriter::begin(object.field("Tags")), format!("{VERSION}:"));
     for (name, value) in
         [("build", &*build), ("dc", context.datacenter()), ("id", node.id), ("role", "node"), ("vsn", "2")]
     {
         tags.text(name, value);
     }
     tags.end();
-    let has_failed = clients::health(state, node.name).is_some_and(|check| check.status == CRITICAL);
+    let has_failed = clients::serf_check(state, node.name).is_some_and(|check| check.status == CRITICAL);
     object.number("Status", if has_failed { FAILED } else { ALIVE });
     object.end();
 }
 
 pub fn version(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    let mut object = Object::begin(&mut reply.body);
+    let mut object = ObjectWriter::begin(&mut reply.body);
     for (name, value) in
         [("SHA", ""), ("BuildDate", "1970-01-01T00:00:01Z"), ("HumanVersion", VERSION), ("FIPS", "")]
     {
@@ -180,45 +183,46 @@ pub fn version(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
     Ok(Progress::Done)
 }
 
-/// Begins a reload. The server's log has its result.
+/// Starts an asynchronous configuration reload. The result is reported only in the server's log.
 pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
-    context.config.world.inspect(|world| (world.reload)());
+    context.config.hooks.inspect(|hooks| (hooks.reload)());
     Ok(Progress::Done)
 }
 
 /// Succeeds if the address already belongs to a member. This endpoint cannot add members.
 pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     let text = String::from_utf8_lossy(request.key());
-    let (wanted, _) = host::place(&text);
-    if context.standing.members.iter().any(|member| host::place(&member.address).0 == wanted) {
+    let (target_host, _) = host::split_address(&text);
+    if context.cluster_view.members.iter().any(|member| host::split_address(&member.address).0 == target_host)
+    {
         return Ok(Progress::Done);
     }
     let text = format!(
         "1 error occurred:\n\t* Failed to join {text}: it is not a member of this cluster; a server is added with `quorate \
          member add`, and Consul's own agents cannot join\n\n"
     );
-    Err(Refused::new(500, text))
+    Err(ApiError::new(500, text))
 }
 
 /// Fails with 403 unless the caller may control this server.
-fn needs_operator(request: &Request, context: &Context<'_>, what: &str) -> Result<(), Refused> {
-    let credential = match context.config.guard {
+fn require_operator(request: &Request, context: &Context<'_>, action: &str) -> Result<(), ApiError> {
+    let credential = match context.config.acl_mode {
         _ if context.is_operator(request) => return Ok(()),
-        Guard::Off => {
+        AclMode::Off => {
             "the server's admin token; set CONSUL_HTTP_TOKEN_FILE to the file admin-token in its data directory"
         }
         _ => "a token with 'agent:write' on this server",
     };
-    Err(Refused::new(403, format!("Permission denied: {what} needs {credential}")))
+    Err(ApiError::new(403, format!("Permission denied: {action} needs {credential}")))
 }
 
 /// Stops the server like SIGTERM, after the `Maintainer` has recorded the departure.
 pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
-    needs_operator(request, context, "stopping a server")?;
-    if context.config.world.is_none() {
-        return Err(Refused::new(500, "this server cannot be stopped from here"));
+    require_operator(request, context, "stopping a server")?;
+    if context.config.hooks.is_none() {
+        return Err(ApiError::new(500, "this server cannot be stopped from here"));
     }
-    context.config.leaves.store(true, Ordering::Release);
+    context.config.leave_requested.store(true, Ordering::Release);
     Ok(Progress::Done)
 }
 
@@ -227,29 +231,27 @@ pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops:
     let name = String::from_utf8_lossy(request.key());
     let name = name.strip_suffix(&format!(".{}", context.datacenter())).unwrap_or(&name);
     let Some(node) = state.node(name) else {
-        return Err(Refused::new(500, format!("agent: No node found with name '{name}'")));
+        return Err(ApiError::new(500, format!("agent: No node found with name '{name}'")));
     };
-    let is_server = context
-        .standing
-        .members
-        .iter()
-        .any(|member| context.node_of(member.node, state).is_some_and(|own| own.name == node.name));
-    let answers = match is_server {
+    let is_server = context.cluster_view.members.iter().any(|member| {
+        context.member_node(member.node, state).is_some_and(|server_node| server_node.name == node.name)
+    });
+    let is_reachable = match is_server {
         true => state.server_timer(node.name).is_some(),
-        false => state.check(node.name, HOST).is_none_or(|check| check.status != "critical"),
+        false => state.check(node.name, SERF_CHECK_ID).is_none_or(|check| check.status != "critical"),
     };
-    if answers {
-        return Ok(Plan::respond(""));
+    if is_reachable {
+        return Ok(WritePlan::respond(""));
     }
     // `operator:write` is sufficient, so skip the realm's check for `node:write`.
-    *ops = Ops::new(ops.fresh, None);
+    *ops = Ops::new(ops.new_id, None);
     ops.push(&Op::Node(Verb::Delete, Node { name: node.name, ..Node::default() }));
-    Ok(Plan::Commit(respond_empty))
+    Ok(WritePlan::Commit(respond_empty))
 }
 
-/// Parses `PUT /v1/agent/token/KIND`. Returns the kind, under its current name, and the secret.
-pub fn read_token(kind: &[u8], body: &[u8]) -> Result<(&'static str, String), Refused> {
-    let object = shapes::decode(body)?;
+/// Parses `PUT /v1/agent/token/KIND`. Returns the canonical name of the token kind, and the secret.
+pub fn parse_token_update(kind: &[u8], body: &[u8]) -> Result<(&'static str, String), ApiError> {
+    let object = schema::decode(body)?;
     let kind = match kind {
         b"default" | b"acl_token" => "default",
         b"agent" | b"acl_agent_token" => "agent",
@@ -259,18 +261,18 @@ pub fn read_token(kind: &[u8], body: &[u8]) -> Result<(&'static str, String), Re
         | b"replication"
         | b"acl_replication_token" => "unused",
         other => {
-            return Err(Refused::new(404, format!("Token {:?} is unknown", String::from_utf8_lossy(other))));
+            return Err(ApiError::new(404, format!("Token {:?} is unknown", String::from_utf8_lossy(other))));
         }
     };
-    Ok((kind, shapes::text(&object, "Token").map_err(decode_error)?.into()))
+    Ok((kind, schema::text(&object, "Token").map_err(decode_error)?.into()))
 }
 
-/// Sets the default token. A server needs none of the others, so it accepts and ignores them.
-pub fn token(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
-    if context.config.guard == Guard::Off {
-        return Err(Refused::new(401, "ACL support disabled"));
+/// Sets the default token. The other token kinds are accepted and ignored, because a server does not need them.
+pub fn set_token(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
+    if context.config.acl_mode == AclMode::Off {
+        return Err(ApiError::new(401, "ACL support disabled"));
     }
-    if let ("default", secret) = read_token(request.key(), &request.body)? {
+    if let ("default", secret) = parse_token_update(request.key(), &request.body)? {
         context.config.secrets.default.set(&secret);
     }
     Ok(Progress::Done)

@@ -3,13 +3,13 @@
 use tracing::Level;
 
 use crate::context::Context;
+use crate::error::ApiError;
 use crate::log_tail::LogTail;
 use crate::progress::{Progress, ReadResult};
-use crate::refusal::Refused;
 use crate::reply::Reply;
 use crate::request::Request;
 
-pub fn begin(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
+pub fn stream_log(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
     let name = request.param("loglevel").filter(|name| !name.is_empty()).unwrap_or("INFO".into());
     let level = match &name.to_ascii_uppercase()[..] {
         "TRACE" => Level::TRACE,
@@ -17,7 +17,7 @@ pub fn begin(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
         "INFO" => Level::INFO,
         "WARN" => Level::WARN,
         "ERR" | "ERROR" => Level::ERROR,
-        _ => return Err(Refused::new(400, format!("Unknown log level: {name}"))),
+        _ => return Err(ApiError::new(400, format!("Unknown log level: {name}"))),
     };
-    Ok(Progress::Follow(LogTail::new(level, request.has("logjson"))))
+    Ok(Progress::StreamLog(LogTail::new(level, request.has_param("logjson"))))
 }

@@ -12,10 +12,10 @@ pub const QUERY: u8 = 7;
 pub const AUTOPILOT: u8 = 9;
 pub const INDEX: u8 = 16;
 
-pub fn text<'a>(object: &'a Json, name: &str) -> &'a str {
+pub fn string_field<'a>(object: &'a Json, name: &str) -> &'a str {
     object[name].as_str().unwrap_or_default()
 }
 
-pub fn number(object: &Json, name: &str) -> u64 {
+pub fn number_field(object: &Json, name: &str) -> u64 {
     object[name].as_u64().unwrap_or(0)
 }

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::records::{Entry, Setting};
-use quorate_realms::catalog::{HOST, SERVERS};
+use quorate_realms::catalog::records::{AutopilotConfig, Entry};
+use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE};
 use quorate_wire::msgpack::Value;
 use serde_json::{Map, Value as Json};
 
+use super::acl_records;
 use super::format::{
-    AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, number, text,
+    AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, number_field, string_field,
 };
-use super::grants;
 use crate::catalog::put_registration;
 use crate::coordinates::put_coordinate;
 use crate::definitions::Registrant;
@@ -19,56 +19,61 @@ use crate::kv::VALUE_MAX;
 use crate::ops::Ops;
 use crate::queries::put_definition;
 use crate::records::parse_uuid;
+use crate::schema;
 use crate::sessions::with_session;
-use crate::shapes;
 
 pub struct Importer {
     ops: Ops,
     datacenter: String,
     /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
     servers: Vec<String>,
-    /// The servers are already in the catalog, so their own records take precedence.
-    are_there: bool,
+    /// Whether this cluster's servers are already in the catalog. If so, their records take precedence over the snapshot's.
+    servers_registered: bool,
     /// Whether to restore sessions and their locks.
     with_sessions: bool,
-    has_login: bool,
+    with_login: bool,
     /// The highest index in the snapshot.
     pub last_index: u64,
-    pub taken: BTreeMap<&'static str, u64>,
-    pub left_out: BTreeMap<&'static str, u64>,
+    pub imported: BTreeMap<&'static str, u64>,
+    pub skipped: BTreeMap<&'static str, u64>,
 }
 
 impl Importer {
-    pub fn new(datacenter: &str, servers: Vec<String>, are_there: bool, with_sessions: bool) -> Importer {
+    pub fn new(
+        datacenter: &str,
+        servers: Vec<String>,
+        servers_registered: bool,
+        with_sessions: bool,
+    ) -> Importer {
         Importer {
-            ops: Ops::bare(),
+            ops: Ops::without_header(),
             datacenter: datacenter.into(),
             servers,
-            are_there,
+            servers_registered,
             with_sessions,
-            has_login: true,
+            with_login: true,
             last_index: 1,
-            taken: BTreeMap::new(),
-            left_out: BTreeMap::new(),
+            imported: BTreeMap::new(),
+            skipped: BTreeMap::new(),
         }
     }
 
-    /// Takes the buffered operations if they amount to at least `least` bytes.
-    pub fn chunk(&mut self, least: usize) -> Option<Vec<u8>> {
-        let has_some = !self.ops.payload.is_empty() && self.ops.payload.len() >= least;
-        has_some.then(|| std::mem::take(&mut self.ops.payload))
+    /// Takes the buffered operations if they amount to at least `bytes_min` bytes.
+    pub fn take_chunk(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
+        let has_enough = !self.ops.payload.is_empty() && self.ops.payload.len() >= bytes_min;
+        has_enough.then(|| std::mem::take(&mut self.ops.payload))
     }
 
-    /// Leaves out auth methods and binding rules, for a cluster below their feature level.
+    /// Skips auth methods and binding rules, for a cluster whose feature level does not support them.
     pub fn without_login(self) -> Importer {
-        Importer { has_login: false, ..self }
+        Importer { with_login: false, ..self }
     }
 
-    pub fn see_index(&mut self, index: u64) {
+    pub fn observe_index(&mut self, index: u64) {
         self.last_index = self.last_index.max(index);
     }
 
-    pub fn take(&mut self, kind: u8, value: &Value<'_>) {
+    pub fn import_record(&mut self, kind: u8, value: &Value<'_>) {
         let name = match kind {
             REGISTRATION => "registrations",
             KEY => "keys",
@@ -77,7 +82,7 @@ impl Importer {
             QUERY => "prepared queries",
             AUTOPILOT => "autopilot settings",
             TOMBSTONE => return,
-            INDEX => return self.see_index(value.get("Value").number()),
+            INDEX => return self.observe_index(value.get("Value").as_u64()),
             12 => "intentions",
             13..=15 => "certificates of the mesh",
             17 => "tokens",
@@ -91,98 +96,110 @@ impl Importer {
             35..=40 => "peers",
             _ => "others",
         };
-        let is_taken = match kind {
-            KEY => self.take_key(value),
-            25 | 27 if !self.has_login => false,
+        let is_imported = match kind {
+            KEY => self.import_key(value),
+            25 | 27 if !self.with_login => false,
             17 | 19 | 23 | 25 | 27 => {
-                self.see_index(value.get("ModifyIndex").number());
-                grants::kind(kind)
-                    .and_then(|kind| grants::take(kind, value, &self.datacenter, &mut self.ops))
+                self.observe_index(value.get("ModifyIndex").as_u64());
+                acl_records::acl_kind(kind)
+                    .and_then(|kind| acl_records::import(kind, value, &self.datacenter, &mut self.ops))
                     .is_some()
             }
-            _ => self.take_object(kind, value.to_json()),
+            _ => self.import_object(kind, value.to_json()),
         };
-        let counts = if is_taken { &mut self.taken } else { &mut self.left_out };
+        let counts = if is_imported { &mut self.imported } else { &mut self.skipped };
         *counts.entry(name).or_default() += 1;
     }
 
-    fn at(&mut self, create: u64, modify: u64) {
-        self.see_index(modify);
-        self.ops.push(&Op::At(create, modify));
+    fn set_indexes(&mut self, create: u64, modify: u64) {
+        self.observe_index(modify);
+        self.ops.push(&Op::SetIndexes(create, modify));
     }
 
-    fn take_key(&mut self, value: &Value<'_>) -> bool {
-        if value.get("Value").raw().len() > VALUE_MAX {
+    fn import_key(&mut self, value: &Value<'_>) -> bool {
+        if value.get("Value").as_bytes().len() > VALUE_MAX {
             return false;
         }
-        let number = |name| value.get(name).number();
-        let holder = std::str::from_utf8(value.get("Session").raw()).ok().and_then(parse_uuid);
+        let number = |name| value.get(name).as_u64();
+        let holder = std::str::from_utf8(value.get("Session").as_bytes()).ok().and_then(parse_uuid);
         let session = holder.filter(|_| self.with_sessions);
-        let (flags, lock) = (number("Flags"), number("LockIndex"));
-        self.at(number("CreateIndex"), number("ModifyIndex"));
+        let (flags, lock_index) = (number("Flags"), number("LockIndex"));
+        self.set_indexes(number("CreateIndex"), number("ModifyIndex"));
         // Acquiring the lock increments `LockIndex` again.
-        let lock = lock - u64::from(session.is_some() && lock > 0);
-        let entry = Entry { flags, lock, session, value: value.get("Value").raw(), ..Entry::default() };
+        let lock_index = lock_index - u64::from(session.is_some() && lock_index > 0);
+        let entry =
+            Entry { flags, lock_index, session, value: value.get("Value").as_bytes(), ..Entry::default() };
         let verb = if session.is_some() { Verb::Lock } else { Verb::Set };
-        self.ops.push(&Op::Key(verb, value.get("Key").raw(), entry));
+        self.ops.push(&Op::Key(verb, value.get("Key").as_bytes(), entry));
         true
     }
 
-    fn take_object(&mut self, kind: u8, mut value: Json) -> bool {
+    fn import_object(&mut self, kind: u8, mut value: Json) -> bool {
         match kind {
-            REGISTRATION => self.take_registration(value),
+            REGISTRATION => self.import_registration(value),
             SESSION => {
-                let id = parse_uuid(text(&value, "ID")).filter(|_| self.with_sessions);
+                let id = parse_uuid(string_field(&value, "ID")).filter(|_| self.with_sessions);
                 let (Some(id), Some(object)) = (id, value.as_object()) else { return false };
-                self.at(number(&value, "CreateIndex"), number(&value, "ModifyIndex"));
+                self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
                 let ops = &mut self.ops;
-                with_session(object, text(&value, "Node"), |session| ops.push(&Op::Open(id, session))).is_ok()
+                with_session(object, string_field(&value, "Node"), |session| {
+                    ops.push(&Op::CreateSession(id, session))
+                })
+                .is_ok()
             }
             COORDINATES => {
-                let all = value.as_array_mut().map(std::mem::take).unwrap_or_default();
-                all.iter().filter_map(Json::as_object).all(|one| put_coordinate(one, &mut self.ops).is_ok())
+                let items = value.as_array_mut().map(std::mem::take).unwrap_or_default();
+                items
+                    .iter()
+                    .filter_map(Json::as_object)
+                    .all(|coordinate| put_coordinate(coordinate, &mut self.ops).is_ok())
             }
             QUERY => {
-                let Some(id) = parse_uuid(text(&value, "ID")) else { return false };
-                if !self.with_sessions && !text(&value, "Session").is_empty() {
+                let Some(id) = parse_uuid(string_field(&value, "ID")) else { return false };
+                if !self.with_sessions && !string_field(&value, "Session").is_empty() {
                     return false;
                 }
-                self.at(number(&value, "CreateIndex"), number(&value, "ModifyIndex"));
+                self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
                 value
                     .as_object()
                     .is_some_and(|query| put_definition(query, Verb::Set, &id, &mut self.ops).is_ok())
             }
             AUTOPILOT => {
-                let body = value.as_object().and_then(|all| shapes::body(shapes::AUTOPILOT, all).ok());
-                let setting = body.as_ref().map(|body| Setting { body, ..Setting::default() });
-                setting.map(|setting| self.ops.push(&Op::Setting(Verb::Set, setting))).is_some()
+                let body =
+                    value.as_object().and_then(|items| schema::normalize(schema::AUTOPILOT, items).ok());
+                let setting =
+                    body.as_ref().map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
+                setting.map(|setting| self.ops.push(&Op::Autopilot(Verb::Set, setting))).is_some()
             }
             _ => false,
         }
     }
 
     /// Converts the registration of a node, a service or a check. A node precedes its services and checks.
-    fn take_registration(&mut self, mut value: Json) -> bool {
-        let is_server = self.servers.iter().any(|name| name.eq_ignore_ascii_case(text(&value, "Node")));
-        let has = |name: &str| value[name].is_object();
-        let part = if has("Service") {
+    fn import_registration(&mut self, mut value: Json) -> bool {
+        let is_server =
+            self.servers.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
+        let has_object = |name: &str| value[name].is_object();
+        let part = if has_object("Service") {
             "Service"
-        } else if has("Check") {
+        } else if has_object("Check") {
             "Check"
         } else {
             ""
         };
-        let of = if part.is_empty() { &value } else { &value[part] };
-        let (create, modify) = (number(of, "CreateIndex"), number(of, "ModifyIndex"));
-        let is_own = match part {
-            "Service" => text(of, "ID") == SERVERS,
-            "Check" => is_server && self.are_there && text(of, "CheckID") == HOST,
-            _ => is_server && self.are_there,
+        let record = if part.is_empty() { &value } else { &value[part] };
+        let (create, modify) = (number_field(record, "CreateIndex"), number_field(record, "ModifyIndex"));
+        let is_server_record = match part {
+            "Service" => string_field(record, "ID") == SERVER_SERVICE,
+            "Check" => {
+                is_server && self.servers_registered && string_field(record, "CheckID") == SERF_CHECK_ID
+            }
+            _ => is_server && self.servers_registered,
         };
-        if is_own {
-            if part == "Service" && !(is_server && self.are_there) {
-                self.at(create, modify);
-                self.free_name(value);
+        if is_server_record {
+            if part == "Service" && !(is_server && self.servers_registered) {
+                self.set_indexes(create, modify);
+                self.release_node_name(value);
             }
             return false;
         }
@@ -190,14 +207,14 @@ impl Importer {
         // Snapshots hold mesh settings even for plain services, but the API does not show them.
         if let Some(service) = object.get_mut("Service").and_then(Json::as_object_mut) {
             let is_native = service.get("Connect").is_some_and(|connect| connect["Native"] == true);
-            let is_plain = shapes::text(service, "Kind") == Ok("") && !is_native;
+            let is_plain = schema::text(service, "Kind") == Ok("") && !is_native;
             service.retain(|name, _| !is_plain || !["Proxy", "Connect"].contains(&&**name));
         }
         object.insert("SkipNodeUpdate".into(), (!part.is_empty()).into());
         if is_server {
             object.remove("ID"); // The server has a different id in this cluster.
         }
-        self.at(create, modify);
+        self.set_indexes(create, modify);
         put_registration(
             std::mem::take::<Map<_, _>>(object),
             &self.datacenter,
@@ -208,7 +225,7 @@ impl Importer {
     }
 
     /// Clears the id of a former server's node, so that a new server with the same name can take it over.
-    fn free_name(&mut self, mut value: Json) {
+    fn release_node_name(&mut self, mut value: Json) {
         let Some(object) = value.as_object_mut() else { return };
         object.retain(|name, _| !["ID", "Service", "SkipNodeUpdate"].contains(&&**name));
         let _ = put_registration(

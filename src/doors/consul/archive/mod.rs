@@ -6,17 +6,17 @@
 //! | `format` | record types and field access |
 //! | `save` | writes the catalog as an archive, one part in each turn |
 //! | `read` | parses and verifies an archive as it arrives |
-//! | `grants` | encodes and decodes policies, roles and tokens |
+//! | `acl_records` | encodes and decodes policies, roles and tokens |
 //! | `import` | converts records into catalog operations |
 //! | `restore` | tracks an upload to `PUT /v1/snapshot` |
 
+mod acl_records;
 mod format;
-mod grants;
 mod import;
 mod read;
 pub(crate) mod restore;
 mod save;
 
 pub use import::Importer;
-pub use read::Reader;
+pub use read::ArchiveReader;
 pub use save::save;

@@ -6,16 +6,16 @@ use quorate_realms::catalog::records::Id;
 use quorate_wire::chunks::{Chunk, take_chunk};
 
 use super::import::Importer;
-use super::read::Reader;
+use super::read::ArchiveReader;
 use crate::context::Context;
-use crate::host::usual_name;
+use crate::host::default_node_name;
 use crate::request::Request;
-use quorate_realms::catalog::grants::LOGIN_LEVEL;
+use quorate_realms::catalog::acl::LOGIN_LEVEL;
 
-/// The bytes of operations in one command.
-const SLICE: usize = 128 << 10;
-/// The bytes of input read before checking for a full slice.
-const STEP: usize = 16 << 10;
+/// The target size of the operations staged by one command.
+const SLICE_BYTES: usize = 128 << 10;
+/// How much input is parsed between checks for a full slice.
+const READ_CHUNK_BYTES: usize = 16 << 10;
 const CHUNK_MAX: usize = 4 << 20;
 
 /// The framing of an upload, from its HTTP head.
@@ -24,31 +24,29 @@ pub struct UploadHead {
     /// The body's length. `None` if it is chunked.
     pub length: Option<u64>,
     /// The client wants the connection closed, even after a complete upload.
-    pub closes: bool,
+    pub wants_close: bool,
 }
 
 pub struct Restore {
     pub request: Box<Request>,
-    pub reader: Reader,
+    pub reader: ArchiveReader,
     /// The remaining bytes of the body. `None` if it is chunked.
-    left: Option<u64>,
-    pub closes: bool,
-    pub is_whole: bool,
+    remaining: Option<u64>,
+    pub wants_close: bool,
+    pub is_complete: bool,
     pub id: u64,
-    pub nth: u64,
+    pub slice_count: u64,
     pub is_last: bool,
-    /// The bytes consumed so far.
-    pub taken: usize,
-    /// The bytes received so far.
-    pub received: usize,
-    /// The value of `received` at the last progress check. `None` if no check is scheduled.
-    pub checked: Option<usize>,
+    pub consumed_bytes: usize,
+    pub received_bytes: usize,
+    /// The value of `received_bytes` at the last progress check. `None` if no check is scheduled.
+    pub last_checked_bytes: Option<usize>,
 }
 
 /// The next step of a restore.
-pub enum Next {
+pub enum RestoreStep {
     /// Wait for more input.
-    Bytes,
+    NeedInput,
     Stage(Vec<u8>),
     Replace,
 }
@@ -62,12 +60,12 @@ impl Restore {
         id: Id,
     ) -> Restore {
         let name = |node| {
-            let known = context.node_of(node, state);
-            known.map_or(usual_name(node), |node| node.name.into())
+            let registered = context.member_node(node, state);
+            registered.map_or(default_node_name(node), |node| node.name.into())
         };
-        let servers = context.standing.members.iter().map(|member| name(member.node)).collect();
+        let servers = context.cluster_view.members.iter().map(|member| name(member.node)).collect();
         let importer = Importer::new(context.datacenter(), servers, true, true);
-        let reader = Reader::new(if context.standing.level < LOGIN_LEVEL {
+        let reader = ArchiveReader::new(if context.cluster_view.level < LOGIN_LEVEL {
             importer.without_login()
         } else {
             importer
@@ -76,51 +74,53 @@ impl Restore {
         Restore {
             request,
             reader,
-            left: upload.length,
-            closes: upload.closes,
-            is_whole: false,
+            remaining: upload.length,
+            wants_close: upload.wants_close,
+            is_complete: false,
             id,
-            nth: 0,
+            slice_count: 0,
             is_last: false,
-            taken: 0,
-            received: 0,
-            checked: None,
+            consumed_bytes: 0,
+            received_bytes: 0,
+            last_checked_bytes: None,
         }
     }
 
     /// The id under which the catalog holds the staged records. `None` before the first slice.
-    pub fn staged(&self) -> Option<u64> {
-        (self.nth > 0).then_some(self.id)
+    pub fn staging_id(&self) -> Option<u64> {
+        (self.slice_count > 0).then_some(self.id)
     }
 
-    pub fn next(&mut self, rest: &mut &[u8]) -> Result<Next, String> {
+    pub fn next_step(&mut self, rest: &mut &[u8]) -> Result<RestoreStep, String> {
         loop {
-            if let Some(ops) = self.reader.importer.chunk(if self.is_whole { 1 } else { SLICE }) {
-                return Ok(Next::Stage(ops));
+            if let Some(ops) = self.reader.importer.take_chunk(if self.is_complete { 1 } else { SLICE_BYTES })
+            {
+                return Ok(RestoreStep::Stage(ops));
             }
-            if self.is_whole {
-                return Ok(Next::Replace);
+            if self.is_complete {
+                return Ok(RestoreStep::Replace);
             }
-            match &mut self.left {
-                Some(0) => self.end()?,
-                Some(_) if rest.is_empty() => return Ok(Next::Bytes),
-                Some(left) => {
-                    let (part, tail) = rest.split_at(rest.len().min(STEP).min(*left as usize));
-                    (*left, *rest) = (*left - part.len() as u64, tail);
-                    self.reader.take(part)?;
+            match &mut self.remaining {
+                Some(0) => self.finish()?,
+                Some(_) if rest.is_empty() => return Ok(RestoreStep::NeedInput),
+                Some(remaining) => {
+                    let (part, tail) =
+                        rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining as usize));
+                    (*remaining, *rest) = (*remaining - part.len() as u64, tail);
+                    self.reader.feed(part)?;
                 }
                 None => match take_chunk(rest, CHUNK_MAX) {
-                    Ok(Chunk::Need(_)) => return Ok(Next::Bytes),
-                    Ok(Chunk::Bytes(part)) => self.reader.take(part)?,
-                    Ok(Chunk::Last) => self.end()?,
-                    Err(why) => return Err(why.to_string()),
+                    Ok(Chunk::Incomplete(_)) => return Ok(RestoreStep::NeedInput),
+                    Ok(Chunk::Bytes(part)) => self.reader.feed(part)?,
+                    Ok(Chunk::Last) => self.finish()?,
+                    Err(error) => return Err(error.to_string()),
                 },
             }
         }
     }
 
-    fn end(&mut self) -> Result<(), String> {
-        self.is_whole = true;
-        self.reader.check()
+    fn finish(&mut self) -> Result<(), String> {
+        self.is_complete = true;
+        self.reader.verify()
     }
 }

@@ -9,31 +9,36 @@ use domain::base::{Message, Name};
 use domain::rdata::AllRecordData;
 
 use super::message::Section::{self, Additional, Answer, Authority};
-use super::message::{Owner, Response, put_name};
+use super::message::{Owner, ResponseBuilder, put_name};
 use super::question::Question;
-use super::types::{Config, Found, Host, Instance, Lookup};
+use super::types::{Config, Host, Instance, Lookup, LookupResult};
 
 const SERVERS_MAX: usize = 3;
 /// The maximum length of one string in a TXT record.
-const TEXT_MAX: usize = 255;
+const TXT_STRING_MAX: usize = 255;
 
 /// Builds the response. `serial` is the zone's serial number, the Unix time in seconds.
-pub fn answer(question: &Question, found: &Found<'_>, config: &Config, serial: u32) -> Vec<u8> {
-    let mut response = Response::begin(question);
-    let (code, is_ours) = match (&question.lookup, found) {
-        (Lookup::Refused(code), _) => (*code, false),
-        (Lookup::Foreign, _) => (Rcode::REFUSED, false),
-        (Lookup::Owner(_), Found::Nothing) => (Rcode::SERVFAIL, false),
-        _ => (fill(&mut response, question, found, config, serial), true),
+pub fn build_response(
+    question: &Question,
+    result: &LookupResult<'_>,
+    config: &Config,
+    serial: u32,
+) -> Vec<u8> {
+    let mut response = ResponseBuilder::new(question);
+    let (code, is_authoritative) = match (&question.lookup, result) {
+        (Lookup::Rejected(code), _) => (*code, false),
+        (Lookup::External, _) => (Rcode::REFUSED, false),
+        (Lookup::Reverse(_), LookupResult::NotFound) => (Rcode::SERVFAIL, false),
+        _ => (put_records(&mut response, question, result, config, serial), true),
     };
-    response.finish(code, is_ours, config)
+    response.finish(code, is_authoritative, config)
 }
 
 /// An empty, truncated response that makes the client retry over TCP. It is no longer than the query.
-pub fn by_tcp(question: &Question) -> Vec<u8> {
-    let config = Config { sets_truncated: true, ..Config::default() };
-    let mut response = Response::begin(question);
-    response.cut();
+pub fn truncated_response(question: &Question) -> Vec<u8> {
+    let config = Config { enable_truncate: true, ..Config::default() };
+    let mut response = ResponseBuilder::new(question);
+    response.set_truncated();
     response.finish(Rcode::NOERROR, true, &config)
 }
 
@@ -45,17 +50,17 @@ pub struct Alias {
 }
 
 /// Returns the CNAME target if the result has a host name but no suitable address.
-pub fn alias(question: &Question, found: &Found<'_>, config: &Config) -> Option<Alias> {
+pub fn cname_target(question: &Question, result: &LookupResult<'_>, config: &Config) -> Option<Alias> {
     let rtype = question.rtype;
-    match found {
-        Found::Instances { all, ttl } if rtype != Rtype::SRV => {
-            let alias = all.iter().find(|instance| instance.ip.is_none())?;
+    match result {
+        LookupResult::Instances { instances, ttl } if rtype != Rtype::SRV => {
+            let alias = instances.iter().find(|instance| instance.ip.is_none())?;
             let has_addresses =
-                all.iter().any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
-            let name = alias.place().parse().ok().filter(|_| !has_addresses)?;
+                instances.iter().any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
+            let name = alias.effective_address().parse().ok().filter(|_| !has_addresses)?;
             Some(Alias { name, ttl: *ttl })
         }
-        Found::Node(host) if wants_addresses(rtype) && host.address.parse::<IpAddr>().is_err() => {
+        LookupResult::Node(host) if wants_addresses(rtype) && host.address.parse::<IpAddr>().is_err() => {
             Some(Alias { name: host.address.parse().ok()?, ttl: config.node_ttl })
         }
         _ => None,
@@ -64,20 +69,20 @@ pub fn alias(question: &Question, found: &Found<'_>, config: &Config) -> Option<
 
 /// Builds a response from the CNAME and any records that a recursor returned for its target.
 pub fn with_cname_target(question: &Question, alias: &Alias, upstream: &[u8], config: &Config) -> Vec<u8> {
-    let mut response = Response::begin(question);
+    let mut response = ResponseBuilder::new(question);
     put_alias(&mut response, alias);
     let message = Message::from_octets(upstream).ok();
-    let rows = message.as_ref().and_then(|message| message.answer().ok());
-    for row in rows.into_iter().flatten().flatten() {
-        let Ok(Some(row)) = row.to_record::<AllRecordData<_, _>>() else { continue };
-        let owner = row.owner().to_string();
+    let records = message.as_ref().and_then(|message| message.answer().ok());
+    for record in records.into_iter().flatten().flatten() {
+        let Ok(Some(record)) = record.to_record::<AllRecordData<_, _>>() else { continue };
+        let owner = record.owner().to_string();
         let owner = Owner::Name(&owner);
-        response.add(|response| match row.data() {
+        response.add(|response| match record.data() {
             AllRecordData::A(a) => put_address(response, Answer, owner, alias.ttl, a.addr().into()),
             AllRecordData::Aaaa(a) => put_address(response, Answer, owner, alias.ttl, a.addr().into()),
-            AllRecordData::Cname(to) => {
-                let data = |out: &mut Vec<u8>| put_name(out, &to.cname().to_string());
-                response.put(Answer, owner, Rtype::CNAME, alias.ttl, data).map(drop)
+            AllRecordData::Cname(cname) => {
+                let write_data = |out: &mut Vec<u8>| put_name(out, &cname.cname().to_string());
+                response.put(Answer, owner, Rtype::CNAME, alias.ttl, write_data).map(drop)
             }
             _ => None,
         });
@@ -85,51 +90,50 @@ pub fn with_cname_target(question: &Question, alias: &Alias, upstream: &[u8], co
     response.finish(Rcode::NOERROR, true, config)
 }
 
-fn fill(
-    response: &mut Response<'_>,
+fn put_records(
+    response: &mut ResponseBuilder<'_>,
     question: &Question,
-    found: &Found<'_>,
+    result: &LookupResult<'_>,
     config: &Config,
     serial: u32,
 ) -> Rcode {
     let Config { domain, datacenter, node_ttl, .. } = config;
     let rtype = question.rtype;
-    match (&question.lookup, found) {
+    match (&question.lookup, result) {
         (Lookup::Address(ip), _) => {
-            let section = if fits(*ip, rtype) || rtype == Rtype::ANY { Answer } else { Additional };
+            let section = if matches_family(*ip, rtype) || rtype == Rtype::ANY { Answer } else { Additional };
             response.add(|response| put_address(response, section, Owner::Question, *node_ttl, *ip));
         }
-        (_, Found::Instances { all, ttl }) if !all.is_empty() => {
+        (_, LookupResult::Instances { instances, ttl }) if !instances.is_empty() => {
             if rtype == Rtype::SRV {
                 let mut seen = BTreeSet::new();
-                for instance in all {
+                for instance in instances {
                     let Instance { host, address, port, .. } = instance;
-                    if seen.insert((&host.node, address, port))
-                        && !put_server(response, instance, *ttl, config)
+                    if seen.insert((&host.node, address, port)) && !put_srv(response, instance, *ttl, config)
                     {
                         break;
                     }
                 }
             } else {
-                put_addresses(response, rtype, all, *ttl);
+                put_addresses(response, rtype, instances, *ttl);
             }
-            if let Some(alias) = alias(question, found, config) {
+            if let Some(alias) = cname_target(question, result, config) {
                 put_alias(response, &alias);
             }
             if !response.has_answers() {
                 put_soa(response, Authority, config, serial);
             }
         }
-        (_, Found::Node(host)) => {
-            if let Some(alias) = alias(question, found, config) {
+        (_, LookupResult::Node(host)) => {
+            if let Some(alias) = cname_target(question, result, config) {
                 put_alias(response, &alias);
             }
             put_node(response, rtype, host, *node_ttl);
         }
-        (_, Found::OwnerNode(_) | Found::OwnerService(_)) => {
-            let target = match found {
-                Found::OwnerNode(node) => format!("{node}.node.{datacenter}.{domain}"),
-                Found::OwnerService(service) => format!("{service}.service.{datacenter}.{domain}"),
+        (_, LookupResult::ReverseNode(_) | LookupResult::ReverseService(_)) => {
+            let target = match result {
+                LookupResult::ReverseNode(node) => format!("{node}.node.{datacenter}.{domain}"),
+                LookupResult::ReverseService(service) => format!("{service}.service.{datacenter}.{domain}"),
                 _ => unreachable!("one of the two"),
             };
             response.add(|response| {
@@ -139,7 +143,7 @@ fn fill(
                 put_soa(response, Authority, config, serial);
             }
         }
-        (_, Found::Servers(hosts)) => {
+        (_, LookupResult::Servers(hosts)) => {
             let section = if rtype == Rtype::SOA { Authority } else { Answer };
             if rtype == Rtype::SOA {
                 put_soa(response, Answer, config, serial);
@@ -157,7 +161,7 @@ fn fill(
                 });
             }
         }
-        (_, Found::Instances { .. } | Found::Nothing) => {
+        (_, LookupResult::Instances { .. } | LookupResult::NotFound) => {
             put_soa(response, Authority, config, serial);
             return Rcode::NXDOMAIN;
         }
@@ -165,29 +169,29 @@ fn fill(
     Rcode::NOERROR
 }
 
-fn put_soa(response: &mut Response<'_>, section: Section, config: &Config, serial: u32) {
+fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config, serial: u32) {
     let domain = &config.domain;
     response.add(|response| {
-        let data = |out: &mut Vec<u8>| {
+        let write_data = |out: &mut Vec<u8>| {
             put_name(out, &format!("ns.{domain}"))?;
             put_name(out, &format!("hostmaster.{domain}"))?;
             // Serial, refresh, retry, expire, and the TTL of negative answers.
-            let spans = [serial, 3600, 600, 86400, 0];
-            spans.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
+            let values = [serial, 3600, 600, 86400, 0];
+            values.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             Some(())
         };
-        response.put(section, Owner::Name(domain), Rtype::SOA, 0, data).map(drop)
+        response.put(section, Owner::Name(domain), Rtype::SOA, 0, write_data).map(drop)
     });
 }
 
 fn put_address(
-    response: &mut Response<'_>,
+    response: &mut ResponseBuilder<'_>,
     section: Section,
     owner: Owner<'_>,
     ttl: u32,
     ip: IpAddr,
 ) -> Option<()> {
-    let data = |out: &mut Vec<u8>| {
+    let write_data = |out: &mut Vec<u8>| {
         match ip {
             IpAddr::V4(ip) => out.extend_from_slice(&ip.octets()),
             IpAddr::V6(ip) => out.extend_from_slice(&ip.octets()),
@@ -195,23 +199,23 @@ fn put_address(
         Some(())
     };
     let rtype = if ip.is_ipv4() { Rtype::A } else { Rtype::AAAA };
-    response.put(section, owner, rtype, ttl, data).map(drop)
+    response.put(section, owner, rtype, ttl, write_data).map(drop)
 }
 
-fn put_alias(response: &mut Response<'_>, alias: &Alias) {
+fn put_alias(response: &mut ResponseBuilder<'_>, alias: &Alias) {
     response.add(|response| {
-        let data = |out: &mut Vec<u8>| {
+        let write_data = |out: &mut Vec<u8>| {
             out.extend_from_slice(alias.name.as_slice());
             Some(())
         };
-        response.put(Answer, Owner::Question, Rtype::CNAME, alias.ttl, data).map(drop)
+        response.put(Answer, Owner::Question, Rtype::CNAME, alias.ttl, write_data).map(drop)
     });
 }
 
 /// Adds the distinct addresses of the instances.
-fn put_addresses(response: &mut Response<'_>, rtype: Rtype, all: &[&Instance], ttl: u32) {
+fn put_addresses(response: &mut ResponseBuilder<'_>, rtype: Rtype, instances: &[&Instance], ttl: u32) {
     let mut seen = BTreeSet::new();
-    for ip in all.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
+    for ip in instances.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
         if seen.insert(ip)
             && !response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip))
         {
@@ -221,52 +225,56 @@ fn put_addresses(response: &mut Response<'_>, rtype: Rtype, all: &[&Instance], t
 }
 
 /// Adds an instance's SRV record and the additional records of its target. Returns false if the response is full.
-fn put_server(response: &mut Response<'_>, instance: &Instance, ttl: u32, config: &Config) -> bool {
+fn put_srv(response: &mut ResponseBuilder<'_>, instance: &Instance, ttl: u32, config: &Config) -> bool {
     let Instance { host, address, ip, port, weight, .. } = instance;
     let Config { domain, datacenter, .. } = config;
-    let is_own = !address.is_empty();
+    let has_own_address = !address.is_empty();
     let target = match ip {
-        Some(IpAddr::V4(ip)) if is_own => format!("{:08x}.addr.{datacenter}.{domain}", ip.to_bits()),
-        Some(IpAddr::V6(ip)) if is_own => format!("{:032x}.addr.{datacenter}.{domain}", ip.to_bits()),
+        Some(IpAddr::V4(ip)) if has_own_address => format!("{:08x}.addr.{datacenter}.{domain}", ip.to_bits()),
+        Some(IpAddr::V6(ip)) if has_own_address => {
+            format!("{:032x}.addr.{datacenter}.{domain}", ip.to_bits())
+        }
         Some(_) => format!("{}.node.{datacenter}.{domain}", host.node),
-        None => instance.place().into(),
+        None => instance.effective_address().into(),
     };
     response.add(|response| {
-        let data = |out: &mut Vec<u8>| {
+        let write_data = |out: &mut Vec<u8>| {
             [1, *weight, *port].iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             put_name(out, &target)
         };
-        let place = response.put(Answer, Owner::Question, Rtype::SRV, ttl, data)?;
-        let target = Owner::At(place + 6);
+        let offset = response.put(Answer, Owner::Question, Rtype::SRV, ttl, write_data)?;
+        // The target name follows the priority, weight and port, which take two bytes each.
+        let target = Owner::Offset(offset + 6);
         let Some(ip) = ip else { return Some(()) };
         put_address(response, Additional, target, ttl, *ip)?;
-        if is_own { Some(()) } else { put_texts(response, Additional, target, host, ttl) }
+        if has_own_address { Some(()) } else { put_txt_records(response, Additional, target, host, ttl) }
     })
 }
 
-fn put_node(response: &mut Response<'_>, rtype: Rtype, host: &Host, ttl: u32) {
-    if let Some(ip) = host.address.parse().ok().filter(|ip| fits(*ip, rtype) || rtype == Rtype::ANY) {
+fn put_node(response: &mut ResponseBuilder<'_>, rtype: Rtype, host: &Host, ttl: u32) {
+    if let Some(ip) = host.address.parse().ok().filter(|ip| matches_family(*ip, rtype) || rtype == Rtype::ANY)
+    {
         response.add(|response| put_address(response, Answer, Owner::Question, ttl, ip));
     }
     let section = if matches!(rtype, Rtype::ANY | Rtype::TXT) { Answer } else { Additional };
     if wants_addresses(rtype) || rtype == Rtype::TXT {
-        response.add(|response| put_texts(response, section, Owner::Question, host, ttl));
+        response.add(|response| put_txt_records(response, section, Owner::Question, host, ttl));
     }
 }
 
 /// Adds a node's metadata as `key=value` TXT records. Keys that start with `rfc1035-` yield only the value.
-fn put_texts(
-    response: &mut Response<'_>,
+fn put_txt_records(
+    response: &mut ResponseBuilder<'_>,
     section: Section,
     owner: Owner<'_>,
     host: &Host,
     ttl: u32,
 ) -> Option<()> {
     for (key, value) in host.meta.iter() {
-        let is_bare = key.get(..8).is_some_and(|begin| begin.eq_ignore_ascii_case("rfc1035-"));
-        let key = if is_bare { String::new() } else { format!("{key}=") };
+        let is_value_only = key.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case("rfc1035-"));
+        let key = if is_value_only { String::new() } else { format!("{key}=") };
         response.put(section, owner, Rtype::TXT, ttl, |out| {
-            for part in [key.as_bytes(), value.as_bytes()].concat().chunks(TEXT_MAX) {
+            for part in [key.as_bytes(), value.as_bytes()].concat().chunks(TXT_STRING_MAX) {
                 out.push(part.len() as u8);
                 out.extend_from_slice(part);
             }
@@ -282,9 +290,9 @@ pub fn wants_addresses(rtype: Rtype) -> bool {
 
 /// Whether a service's address belongs in the response to a query of this type.
 fn is_included(address: IpAddr, rtype: Rtype) -> bool {
-    fits(address, rtype) || matches!(rtype, Rtype::ANY | Rtype::TXT)
+    matches_family(address, rtype) || matches!(rtype, Rtype::ANY | Rtype::TXT)
 }
 
-fn fits(address: IpAddr, rtype: Rtype) -> bool {
+fn matches_family(address: IpAddr, rtype: Rtype) -> bool {
     rtype == if address.is_ipv4() { Rtype::A } else { Rtype::AAAA }
 }

@@ -1,49 +1,56 @@
-//! Handles DNS queries on one lane. One read of the catalog serves all datagrams that have arrived since the previous read.
+//! Handles DNS queries on one edge. One read of the catalog serves all datagrams that have arrived since the previous read.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_base::ports::{Datagrams, Ends, Listener};
+use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos, Rng};
-use quorate_door::{Answer, Crowd, Cx, Door, Level, ListenerSpec, Outcome, Stop, Taken, Tls, Usage};
-use quorate_realms::catalog::{STATE, State};
+use quorate_door::{
+    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode,
+    Usage,
+};
+use quorate_realms::catalog::{QUERY_STATE, State};
 use quorate_state::RealmId;
 
-use super::answer::{alias, answer, by_tcp, wants_addresses, with_cname_target};
-use super::find::Finder;
+use super::answer::{build_response, cname_target, truncated_response, wants_addresses, with_cname_target};
 use super::names;
-use super::question::{Question, Rejected};
-use super::rate::Rate;
-use super::recursors::{Destination, Recursors, Waiting};
-use super::remote::{self, Remote};
+use super::question::{InvalidQuery, Question};
+use super::rate::RateLimiter;
+use super::recursors::{Destination, PendingQuery, Recursors};
+use super::remote::{self, RemoteResolver};
+use super::resolver::Resolver;
 use super::session::{LISTENER, Session};
-use super::types::{Config, Found, Lookup};
+use super::types::{Config, Lookup, LookupResult};
 
 /// The maximum number of datagrams waiting for the catalog. Further ones are dropped, and their clients retry.
-const WAITING_MAX: usize = 4096;
+const PENDING_MAX: usize = 4096;
 
-/// The DNS door on one edge lane.
+/// The DNS door on one edge.
 pub struct Dns {
     config: Arc<Config>,
     rng: Rng,
     wall_ms: fn() -> u64,
-    waiting: VecDeque<(Ends, Question)>,
-    /// A read of the catalog is in flight for the waiting datagrams.
+    pending: VecDeque<(Endpoints, Question)>,
+    /// Whether a catalog read is in flight for the pending datagrams.
     is_reading: bool,
-    /// The result of that read, kept until all of them are answered.
+    /// The result of the catalog read, kept until all pending datagrams are answered.
     state: Option<Arc<State>>,
-    finder: Finder,
+    resolver: Resolver,
     recursors: Recursors,
-    remote: Remote,
-    rate: Rate,
+    remote: RemoteResolver,
+    rate_limiter: RateLimiter,
 }
 
 impl Question {
     pub fn needs_catalog(&self) -> bool {
         !matches!(
             self.lookup,
-            Lookup::Remote(..) | Lookup::Address(_) | Lookup::Nothing | Lookup::Foreign | Lookup::Refused(_)
+            Lookup::Remote(..)
+                | Lookup::Address(_)
+                | Lookup::NonExistent
+                | Lookup::External
+                | Lookup::Rejected(_)
         )
     }
 }
@@ -54,13 +61,13 @@ impl Dns {
             config,
             rng: Rng::new(seed),
             wall_ms,
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
             is_reading: false,
             state: None,
-            finder: Finder::default(),
+            resolver: Resolver::default(),
             recursors: Recursors::new(&seed.to_le_bytes()),
-            remote: Remote::default(),
-            rate: Rate::default(),
+            remote: RemoteResolver::default(),
+            rate_limiter: RateLimiter::default(),
         }
     }
 
@@ -70,53 +77,59 @@ impl Dns {
     }
 
     /// Returns the response, or `None` if the query was forwarded to a recursor or another datacenter.
-    pub fn reply(
+    pub fn resolve(
         &mut self,
         cx: &mut Cx<'_>,
         mut question: Question,
-        to: Destination,
+        destination: Destination,
         state: Option<&Arc<State>>,
     ) -> Option<Vec<u8>> {
         let serial = self.serial();
-        let found = match state {
-            Some(state) => self.finder.find(&question.lookup, state, &self.config, cx.now, &mut self.rng),
-            None => Found::Nothing,
+        let result = match state {
+            Some(state) => {
+                self.resolver.resolve(&question.lookup, state, &self.config, cx.now, &mut self.rng)
+            }
+            None => LookupResult::NotFound,
         };
-        if let Found::Instances { all, .. } = &found {
-            cx.spend(all.len() * quorate_base::work::RECORD / 4);
+        if let LookupResult::Instances { instances, .. } = &result {
+            cx.spend(instances.len() * quorate_base::work::RECORD_COST / 4);
         }
         let config = &self.config;
-        let calls = match (&question.lookup, &found, state) {
-            (Lookup::Remote(to, lookup), ..) => remote::lookup(to, lookup, config),
-            (Lookup::Prepared(name), Found::Instances { all, .. }, Some(state)) if all.is_empty() => {
-                remote::failover(name, state, config)
+        let calls = match (&question.lookup, &result, state) {
+            (Lookup::Remote(destination, lookup), ..) => remote::lookup_calls(destination, lookup, config),
+            (Lookup::PreparedQuery(name), LookupResult::Instances { instances, .. }, Some(state))
+                if instances.is_empty() =>
+            {
+                remote::failover_calls(name, state, config)
             }
             _ => None,
         };
         match calls {
-            Some(calls) if self.remote.has_room(&to) => {
-                self.remote.start(calls, question, to, config, cx.now);
+            Some(calls) if self.remote.has_capacity(&destination) => {
+                self.remote.start(calls, question, destination, config, cx.now);
                 return None;
             }
             Some(_) => question.fail(),
             None => {}
         }
         if config.recursors.is_empty() {
-            return Some(answer(&question, &found, config, serial));
+            return Some(build_response(&question, &result, config, serial));
         }
-        let is_foreign =
-            matches!((&question.lookup, &found), (Lookup::Foreign | Lookup::Owner(_), Found::Nothing));
-        let alias = alias(&question, &found, config).filter(|alias| {
+        let is_external = matches!(
+            (&question.lookup, &result),
+            (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound)
+        );
+        let alias = cname_target(&question, &result, config).filter(|alias| {
             // Never forward a name in our own domain: the recursor could send the query back here.
             wants_addresses(question.rtype)
-                && names::parse(&alias.name, question.rtype, config) == Lookup::Foreign
+                && names::parse(&alias.name, question.rtype, config) == Lookup::External
         });
-        if !is_foreign && alias.is_none() {
-            return Some(answer(&question, &found, config, serial));
+        if !is_external && alias.is_none() {
+            return Some(build_response(&question, &result, config, serial));
         }
-        let waiting = Waiting::new(question, to, alias);
-        let sent = self.recursors.forward(cx, &config.recursors, waiting);
-        sent.err().map(|waiting| self.failure(waiting))
+        let pending = PendingQuery::new(question, destination, alias);
+        let outcome = self.recursors.forward(cx, &config.recursors, pending);
+        outcome.err().map(|pending| self.failure_response(pending))
     }
 
     fn serial(&self) -> u32 {
@@ -124,78 +137,85 @@ impl Dns {
     }
 
     /// The response when no recursor has answered.
-    fn failure(&self, mut waiting: Box<Waiting>) -> Vec<u8> {
-        if let Some(alias) = &waiting.alias {
-            return with_cname_target(&waiting.question, alias, &[], &self.config);
+    fn failure_response(&self, mut pending: Box<PendingQuery>) -> Vec<u8> {
+        if let Some(alias) = &pending.alias {
+            return with_cname_target(&pending.question, alias, &[], &self.config);
         }
-        waiting.question.fail();
-        answer(&waiting.question, &Found::Nothing, &self.config, self.serial())
+        pending.question.fail();
+        build_response(&pending.question, &LookupResult::NotFound, &self.config, self.serial())
     }
 
-    fn read_state(&mut self, crowd: &mut impl Crowd<Session>) {
-        if !self.is_reading && self.state.is_none() && !self.waiting.is_empty() {
+    fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        if !self.is_reading && self.state.is_none() && !self.pending.is_empty() {
             self.is_reading = true;
-            crowd.speak(|cx| cx.read(RealmId::Catalog, Level::Local, 0, |out| out.push(STATE)));
+            sessions.with_door_context(|cx| {
+                cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_STATE))
+            });
         }
     }
 
-    /// Answers as many waiting datagrams as the turn has time for.
-    fn answer_waiting(&mut self, crowd: &mut impl Crowd<Session>) {
+    /// Answers pending datagrams until the turn's budget runs out.
+    fn serve_pending(&mut self, sessions: &mut impl SessionAccess<Session>) {
         while let Some(state) = self.state.clone()
-            && let Some((from, question)) = self.waiting.pop_front()
+            && let Some((from, question)) = self.pending.pop_front()
         {
             let mut length = 0;
-            crowd.speak(|cx| {
-                if let Some(answer) = self.reply(cx, question, Destination::Datagram(from), Some(&state)) {
-                    length = answer.len();
-                    cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&answer));
+            sessions.with_door_context(|cx| {
+                if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), Some(&state))
+                {
+                    length = response.len();
+                    cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&response));
                 }
             });
-            if !crowd.has_time(length) {
+            if !sessions.has_budget(length) {
                 return;
             }
         }
         self.state = None;
     }
 
-    fn on_datagram(&mut self, cx: &mut Cx<'_>, from: Ends, bytes: &[u8]) {
-        let question = match Question::read(bytes, true, &self.config) {
+    fn on_datagram(&mut self, cx: &mut Cx<'_>, from: Endpoints, bytes: &[u8]) {
+        let question = match Question::parse(bytes, true, &self.config) {
             Ok(question) => question,
-            Err(Rejected::Respond(refusal)) => {
-                return cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&refusal));
+            Err(InvalidQuery::Respond(rejection)) => {
+                return cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&rejection));
             }
-            Err(Rejected::Ignore) => return,
+            Err(InvalidQuery::Ignore) => return,
         };
-        if self.config.rate > 0 && !self.rate.admits(cx.now, from.remote.ip(), self.config.rate) {
-            cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&by_tcp(&question)));
+        if self.config.rate_limit > 0
+            && !self.rate_limiter.allow(cx.now, from.remote.ip(), self.config.rate_limit)
+        {
+            cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&truncated_response(&question)));
         } else if !question.needs_catalog() {
-            if let Some(answer) = self.reply(cx, question, Destination::Datagram(from), None) {
-                cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&answer));
+            if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), None) {
+                cx.send_datagram(LISTENER, from, |out| out.extend_from_slice(&response));
             }
-        } else if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back((from, question));
+        } else if self.pending.len() < PENDING_MAX {
+            self.pending.push_back((from, question));
         }
     }
 
-    fn send(to: Destination, answer: &[u8], crowd: &mut impl Crowd<Session>) {
-        match to {
-            Destination::Datagram(to) => {
-                crowd.speak(|cx| cx.send_datagram(LISTENER, to, |out| out.extend_from_slice(answer)));
+    fn send(destination: Destination, response: &[u8], sessions: &mut impl SessionAccess<Session>) {
+        match destination {
+            Destination::Datagram(destination) => {
+                sessions.with_door_context(|cx| {
+                    cx.send_datagram(LISTENER, destination, |out| out.extend_from_slice(response))
+                });
             }
             Destination::Connection(conn, _) => {
-                crowd.visit(conn, |session, cx| session.respond(cx, answer));
+                sessions.with_session(conn, |session, cx| session.respond(cx, response));
             }
         }
     }
 
     /// Tries the next recursor after an error or a timeout.
-    fn forward_to_next(&mut self, waiting: Box<Waiting>, crowd: &mut impl Crowd<Session>) {
+    fn forward_to_next(&mut self, pending: Box<PendingQuery>, sessions: &mut impl SessionAccess<Session>) {
         let mut failed = None;
-        crowd.speak(|cx| {
-            failed = self.recursors.forward(cx, &self.config.recursors, waiting).err();
+        sessions.with_door_context(|cx| {
+            failed = self.recursors.forward(cx, &self.config.recursors, pending).err();
         });
-        if let Some(waiting) = failed {
-            Dns::send(waiting.to, &self.failure(waiting), crowd);
+        if let Some(pending) = failed {
+            Dns::send(pending.destination, &self.failure_response(pending), sessions);
         }
     }
 }
@@ -205,7 +225,7 @@ impl Door for Dns {
 
     const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
         name: "consul-dns",
-        tls: Tls::Off,
+        tls: TlsMode::Off,
         http2: false,
         dev_port: Some(8600),
         datagrams: true,
@@ -215,55 +235,62 @@ impl Door for Dns {
         Session::open(cx, from.ip())
     }
 
-    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
+    fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
-            if session.is_busy || cx.is_hanging_up() {
-                break Stop::Session;
+            if session.is_busy || cx.is_closing() {
+                break StopReason::SessionBusy;
             }
-            let Some((length, behind)) = rest.split_first_chunk() else { break Stop::Frame(2) };
+            let Some((length, tail)) = rest.split_first_chunk() else { break StopReason::NeedBytes(2) };
             let length = usize::from(u16::from_be_bytes(*length));
-            let Some((message, behind)) = behind.split_at_checked(length) else {
-                break Stop::Frame(2 + length);
+            let Some((message, tail)) = tail.split_at_checked(length) else {
+                break StopReason::NeedBytes(2 + length);
             };
-            if !cx.admits() {
-                break Stop::Permits;
+            if !cx.can_admit() {
+                break StopReason::NoPermits;
             }
-            rest = behind;
-            match Question::read(message, false, &self.config) {
+            rest = tail;
+            match Question::parse(message, false, &self.config) {
                 Ok(question) => {
                     session.is_busy = true;
                     if question.needs_catalog() {
-                        cx.read(RealmId::Catalog, Level::Local, 0, |out| out.push(STATE));
+                        cx.read(RealmId::Catalog, Consistency::Local, 0, |out| out.push(QUERY_STATE));
                         session.question = Some(question);
-                    } else if let Some(answer) =
-                        self.reply(cx, question, Destination::Connection(cx.conn, session.from), None)
+                    } else if let Some(response) =
+                        self.resolve(cx, question, Destination::Connection(cx.conn, session.remote_ip), None)
                     {
-                        session.respond(cx, &answer);
+                        session.respond(cx, &response);
                     }
                 }
-                Err(Rejected::Respond(refusal)) => session.respond(cx, &refusal),
-                Err(Rejected::Ignore) => cx.hang_up("the message is not a DNS query"),
+                Err(InvalidQuery::Respond(rejection)) => session.respond(cx, &rejection),
+                Err(InvalidQuery::Ignore) => cx.close("the message is not a DNS query"),
             }
         };
-        Taken { bytes: bytes.len() - rest.len(), stop }
+        Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    fn on_datagrams(&mut self, at: Listener, all: &Datagrams, crowd: &mut impl Crowd<Session>) {
-        if !at.is_to_ask() {
-            crowd.speak(|cx| all.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes)));
-            return self.read_state(crowd);
+    fn on_datagrams(
+        &mut self,
+        listener: Listener,
+        datagrams: &Datagrams,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        if !listener.is_outbound() {
+            sessions.with_door_context(|cx| {
+                datagrams.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes))
+            });
+            return self.read_state(sessions);
         }
-        for (from, bytes) in all.iter() {
-            match self.recursors.on_answer(from.remote, bytes, &self.config.recursors) {
-                Some((waiting, true)) => {
-                    let answer = match &waiting.alias {
-                        Some(alias) => with_cname_target(&waiting.question, alias, bytes, &self.config),
-                        None => [&waiting.question.bytes()[..2], &bytes[2..]].concat(),
+        for (from, bytes) in datagrams.iter() {
+            match self.recursors.on_response(from.remote, bytes, &self.config.recursors) {
+                Some((pending, true)) => {
+                    let response = match &pending.alias {
+                        Some(alias) => with_cname_target(&pending.question, alias, bytes, &self.config),
+                        None => [&pending.question.bytes()[..2], &bytes[2..]].concat(),
                     };
-                    Dns::send(waiting.to, &answer, crowd);
+                    Dns::send(pending.destination, &response, sessions);
                 }
-                Some((waiting, false)) => self.forward_to_next(waiting, crowd),
+                Some((pending, false)) => self.forward_to_next(pending, sessions),
                 None => {}
             }
         }
@@ -271,46 +298,51 @@ impl Door for Dns {
 
     fn on_outcome(&mut self, _: &mut Session, _: &mut Cx<'_>, _: u64, _: Outcome<'_>) {}
 
-    fn on_answer(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, answer: Answer<'_>) {
-        let (Some(question), Answer::Catalog(state)) = (session.question.take(), answer) else {
-            return cx.hang_up("the catalog cannot be read");
+    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, response: ReadResult<'_>) {
+        let (Some(question), ReadResult::CatalogView(state)) = (session.question.take(), response) else {
+            return cx.close("the catalog cannot be read");
         };
-        if let Some(answer) =
-            self.reply(cx, question, Destination::Connection(cx.conn, session.from), Some(state))
+        if let Some(response) =
+            self.resolve(cx, question, Destination::Connection(cx.conn, session.remote_ip), Some(state))
         {
-            session.respond(cx, &answer);
+            session.respond(cx, &response);
         }
     }
 
-    fn on_own_answer(&mut self, _: u64, answer: Answer<'_>, crowd: &mut impl Crowd<Session>) {
+    fn on_internal_read(
+        &mut self,
+        _: u64,
+        response: ReadResult<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         self.is_reading = false;
-        match answer {
-            Answer::Catalog(state) => self.state = Some(state.clone()),
-            _ => self.waiting.clear(), // The clients will retry.
+        match response {
+            ReadResult::CatalogView(state) => self.state = Some(state.clone()),
+            _ => self.pending.clear(), // The clients will retry.
         }
-        self.answer_waiting(crowd);
+        self.serve_pending(sessions);
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
         session.on_alarm(cx);
     }
 
-    fn on_serving(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
+    fn on_serving_changed(&mut self, _: &mut Session, _: &mut Cx<'_>) {}
 
-    fn usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
+    fn memory_usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
         Usage::default() // A session holds one question of a few hundred bytes.
     }
 
-    fn on_ended(&mut self, _: &mut Session, _: ConnId) {}
+    fn on_closed(&mut self, _: &mut Session, _: ConnId) {}
 
-    fn on_changes(&mut self, _: Index, _: RealmId, _: &[u8], _: &mut impl Crowd<Session>) -> bool {
+    fn on_changes(&mut self, _: Index, _: RealmId, _: &[u8], _: &mut impl SessionAccess<Session>) -> bool {
         true
     }
 
-    fn on_gone(&mut self, _: RealmId, _: u64, _: &mut impl Crowd<Session>) {}
+    fn on_expired(&mut self, _: RealmId, _: u64, _: &mut impl SessionAccess<Session>) {}
 
-    fn on_jump(&mut self, _: &mut impl Crowd<Session>) {
-        self.finder.forget();
+    fn on_snapshot_restored(&mut self, _: &mut impl SessionAccess<Session>) {
+        self.resolver.clear();
     }
 
     fn serves(&self, _: RealmId) -> bool {
@@ -321,19 +353,19 @@ impl Door for Dns {
         if self.state.is_some() { Nanos(0) } else { self.recursors.deadline().min(self.remote.deadline()) }
     }
 
-    fn on_deadline(&mut self, now: Nanos, crowd: &mut impl Crowd<Session>) {
-        self.answer_waiting(crowd);
-        self.read_state(crowd);
+    fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
+        self.serve_pending(sessions);
+        self.read_state(sessions);
         while now >= self.remote.deadline()
-            && let Some((to, response)) = self.remote.finished(&self.config, self.serial(), now)
+            && let Some((destination, response)) = self.remote.pop_finished(&self.config, self.serial(), now)
         {
-            Dns::send(to, &response, crowd);
-            if !crowd.has_time(response.len()) {
+            Dns::send(destination, &response, sessions);
+            if !sessions.has_budget(response.len()) {
                 break;
             }
         }
-        while let Some(waiting) = self.recursors.overdue(now) {
-            self.forward_to_next(waiting, crowd);
+        while let Some(pending) = self.recursors.pop_expired(now) {
+            self.forward_to_next(pending, sessions);
         }
     }
 }

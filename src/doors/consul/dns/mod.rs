@@ -5,7 +5,7 @@
 //! | `types` | configuration, lookups and their results |
 //! | `names` | parses a name into a lookup |
 //! | `question` | parses and validates a query |
-//! | `find` | runs a lookup on the catalog |
+//! | `resolver` | runs a lookup on the catalog |
 //! | `message`, `answer` | encode a response and choose its records |
 //! | `recursors` | forwards queries for other domains |
 //! | `remote` | resolves names in other datacenters |
@@ -16,20 +16,20 @@
 
 pub mod answer;
 mod door;
-pub mod find;
 mod message;
 mod names;
 pub mod question;
 mod rate;
 mod recursors;
 mod remote;
+pub mod resolver;
 mod server;
 mod session;
 mod types;
 
 pub use door::Dns;
 pub use names::KINDS;
-pub use question::{Question, Rejected};
+pub use question::{InvalidQuery, Question};
 pub use server::{Args, Server};
 pub use session::{LISTENER, Session};
-pub use types::{Config, Found, Host, Instance, Lookup};
+pub use types::{Config, Host, Instance, Lookup, LookupResult};

@@ -17,64 +17,67 @@ pub fn parse(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Lookup {
         .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
         .collect();
     let labels = &labels[..labels.len() - 1]; // Drop the root label.
-    if let Some(address) = reversed(labels) {
-        return Lookup::Owner(address);
+    if let Some(address) = parse_reverse(labels) {
+        return Lookup::Reverse(address);
     }
     let domain = config.domain.split('.');
-    let Some(labels) = domain.clone().rev().try_fold(labels, |labels, of| match labels.split_last() {
-        Some((last, rest)) if last.eq_ignore_ascii_case(of) => Some(rest),
+    let Some(labels) = domain.clone().rev().try_fold(labels, |labels, expected| match labels.split_last() {
+        Some((last, rest)) if last.eq_ignore_ascii_case(expected) => Some(rest),
         _ => None,
     }) else {
-        return Lookup::Foreign;
+        return Lookup::External;
     };
     match rtype {
         Rtype::SOA | Rtype::NS => Lookup::Servers,
-        Rtype::AXFR | Rtype::IXFR => Lookup::Refused(Rcode::NOTIMP),
-        _ => within(labels, rtype, config).unwrap_or(Lookup::Nothing),
+        Rtype::AXFR | Rtype::IXFR => Lookup::Rejected(Rcode::NOTIMP),
+        _ => parse_subdomain(labels, rtype, config).unwrap_or(Lookup::NonExistent),
     }
 }
 
 /// Parses the labels before the domain. Returns `None` if they have no supported form.
-fn within(labels: &[String], rtype: Rtype, config: &Config) -> Option<Lookup> {
-    let is_bare = |label: &str| rtype == Rtype::SRV && label.starts_with('_');
-    let at = labels.iter().rposition(|label| KINDS.contains(&&**label) || is_bare(label))?;
+fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<Lookup> {
+    let is_srv_label = |label: &str| rtype == Rtype::SRV && label.starts_with('_');
+    let kind_index = labels.iter().rposition(|label| KINDS.contains(&&**label) || is_srv_label(label))?;
     // SRV queries may omit `.service` after `_NAME._TAG`.
-    let (before, kind) =
-        if is_bare(&labels[at]) { (&labels[..=at], "service") } else { (&labels[..at], &*labels[at]) };
-    let after = &labels[at + 1..];
-    let datacenter = match after {
+    let (prefix, kind) = if is_srv_label(&labels[kind_index]) {
+        (&labels[..=kind_index], "service")
+    } else {
+        (&labels[..kind_index], &*labels[kind_index])
+    };
+    let suffix = &labels[kind_index + 1..];
+    let datacenter = match suffix {
         [] => &config.datacenter,
         [name] => name,
         [name, word] if word == "dc" => name,
         _ => return None,
     };
-    let is_own = datacenter.eq_ignore_ascii_case(&config.datacenter);
-    (is_own || config.datacenters.others().any(|other| other == datacenter)).then_some(())?;
-    let last = before.last()?;
+    let is_local = datacenter.eq_ignore_ascii_case(&config.datacenter);
+    (is_local || config.datacenters.remote_names().any(|other| other == datacenter)).then_some(())?;
+    let last = prefix.last()?;
     // The form of RFC 2782. The protocol is treated as a tag, except for `_tcp`.
-    let underscored = match before {
+    let srv_labels = match prefix {
         [name, second] => name.strip_prefix('_').zip(second.strip_prefix('_')),
         _ => None,
     };
-    let lookup = match (kind, underscored) {
+    let lookup = match (kind, srv_labels) {
         ("service", Some((name, tag))) => {
             Lookup::Service { name: name.into(), tag: Some(tag.into()).filter(|tag| tag != "tcp") }
         }
         ("service", None) => {
-            let tag = &before[..before.len() - 1];
+            let tag = &prefix[..prefix.len() - 1];
             Lookup::Service { name: last.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) }
         }
-        ("query", Some((name, "tcp"))) => Lookup::Prepared(name.into()),
-        ("query", _) => Lookup::Prepared(before.join(".")),
-        ("node", _) => Lookup::Node(before.join(".")),
-        ("addr", _) => return Some(Lookup::Address(address(before)?)),
+        ("query", Some((name, "tcp"))) => Lookup::PreparedQuery(name.into()),
+        ("query", _) => Lookup::PreparedQuery(prefix.join(".")),
+        ("node", _) => Lookup::Node(prefix.join(".")),
+        ("addr", _) => return Some(Lookup::Address(parse_hex_address(prefix)?)),
         _ => return None,
     };
-    Some(if is_own { lookup } else { Lookup::Remote(datacenter.clone(), lookup.into()) })
+    Some(if is_local { lookup } else { Lookup::Remote(datacenter.clone(), lookup.into()) })
 }
 
 /// Parses `HEX.addr`, the SRV target of an instance that has its own address.
-fn address(labels: &[String]) -> Option<IpAddr> {
+fn parse_hex_address(labels: &[String]) -> Option<IpAddr> {
     let [digits] = labels else { return None };
     match digits.len() {
         8 => u32::from_str_radix(digits, 16).ok().map(|bits| Ipv4Addr::from_bits(bits).into()),
@@ -84,7 +87,7 @@ fn address(labels: &[String]) -> Option<IpAddr> {
 }
 
 /// Parses a reverse lookup: `7.0.0.10.in-addr.arpa`, or its equivalent under `ip6.arpa`.
-fn reversed(labels: &[String]) -> Option<IpAddr> {
+fn parse_reverse(labels: &[String]) -> Option<IpAddr> {
     let (digits, kind) = labels.split_last_chunk::<2>()?;
     match (&*kind[0], &*kind[1], digits.len()) {
         ("in-addr", "arpa", 4) => digits

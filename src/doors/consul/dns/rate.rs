@@ -5,32 +5,33 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 
-/// The maximum number of tracked networks. An attack that is spread over more sends little to each.
+/// The maximum number of tracked networks. Further networks are not limited, since an attack spread that widely sends little to
+/// each.
 const NETWORKS_MAX: usize = 65_536;
 
 #[derive(Default)]
-pub struct Rate {
+pub struct RateLimiter {
     second: u64,
-    answered: BTreeMap<[u8; 7], u32>,
+    counts: BTreeMap<[u8; 7], u32>,
 }
 
-impl Rate {
-    /// Counts a response. Returns false if the network has already received `most` in this second.
-    pub fn admits(&mut self, now: Nanos, from: IpAddr, most: u32) -> bool {
+impl RateLimiter {
+    /// Counts a response. Returns false if the network has already received `limit` in this second.
+    pub fn allow(&mut self, now: Nanos, address: IpAddr, limit: u32) -> bool {
         let second = now.0 / 1_000_000_000;
         if std::mem::replace(&mut self.second, second) != second {
-            self.answered.clear();
+            self.counts.clear();
         }
-        let is_full = self.answered.len() >= NETWORKS_MAX;
-        match self.answered.get_mut(&network(from)) {
-            Some(count) if *count >= most => false,
+        let is_full = self.counts.len() >= NETWORKS_MAX;
+        match self.counts.get_mut(&network(address)) {
+            Some(count) if *count >= limit => false,
             Some(count) => {
                 *count += 1;
                 true
             }
             None => {
                 if !is_full {
-                    self.answered.insert(network(from), 1);
+                    self.counts.insert(network(address), 1);
                 }
                 true
             }
@@ -55,15 +56,13 @@ mod tests {
 
     #[test]
     fn each_network_has_a_rate_limit_per_second() {
-        let mut rate = Rate::default();
-        let mut admits = |ms, from: &str| rate.admits(Nanos::from_millis(ms), from.parse().unwrap(), 2);
-        assert!(admits(0, "10.0.0.1") && admits(1, "10.0.0.2") && !admits(2, "10.0.0.3"));
+        let mut limiter = RateLimiter::default();
+        let mut allow =
+            |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
+        assert!(allow(0, "10.0.0.1") && allow(1, "10.0.0.2") && !allow(2, "10.0.0.3"));
         assert!(
-            admits(3, "10.0.1.1")
-                && admits(4, "fd00::1")
-                && admits(5, "fd00::2")
-                && !admits(6, "fd00:0:0:ff::")
+            allow(3, "10.0.1.1") && allow(4, "fd00::1") && allow(5, "fd00::2") && !allow(6, "fd00:0:0:ff::")
         );
-        assert!(admits(7, "fd00:0:0:100::") && !admits(999, "::ffff:10.0.0.1") && admits(1000, "10.0.0.1"));
+        assert!(allow(7, "fd00:0:0:100::") && !allow(999, "::ffff:10.0.0.1") && allow(1000, "10.0.0.1"));
     }
 }

@@ -5,98 +5,112 @@ use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
-use quorate_base::ports::{Ends, Listener};
+use quorate_base::ports::{Endpoints, Listener};
 use quorate_base::{ConnId, Nanos};
-use quorate_door::{Cx, Numbered};
+use quorate_door::{Cx, HasDoorId};
 use ring::hmac;
 
 use super::answer::Alias;
 use super::question::{DATAGRAM_MAX, Question};
 use super::session::Session;
 
-/// The maximum number of forwarded queries in flight on one lane.
-const WAITING_MAX: usize = 1024;
+/// The maximum number of forwarded queries in flight on one edge.
+const PENDING_MAX: usize = 1024;
 /// The timeout for each recursor.
 const TIMEOUT: Nanos = Nanos(2_000_000_000);
 
 /// The destination of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
-    Datagram(Ends),
+    Datagram(Endpoints),
     Connection(ConnId, IpAddr),
 }
 
 impl Destination {
     pub fn address(&self) -> IpAddr {
         match self {
-            Destination::Datagram(ends) => ends.remote.ip(),
+            Destination::Datagram(endpoints) => endpoints.remote.ip(),
             Destination::Connection(_, from) => *from,
         }
     }
 }
 
-pub struct Waiting {
+pub struct PendingQuery {
     pub question: Question,
-    pub to: Destination,
+    pub destination: Destination,
     /// The CNAME target being resolved. `None` if the client's own query is forwarded.
     pub alias: Option<Alias>,
     /// The query to send to the recursors.
     query: Vec<u8>,
     /// The number of recursors that have failed.
-    failed: usize,
+    failure_count: usize,
     /// The index of the current recursor.
     server: usize,
-    until: Nanos,
+    deadline: Nanos,
 }
 
-impl Waiting {
-    pub fn new(question: Question, to: Destination, alias: Option<Alias>) -> Box<Waiting> {
-        let query = match (&alias, to) {
+impl PendingQuery {
+    pub fn new(question: Question, destination: Destination, alias: Option<Alias>) -> Box<PendingQuery> {
+        let query = match (&alias, destination) {
             (Some(alias), _) => build_query(&alias.name, &question),
             (None, Destination::Connection(..)) => build_query(&question.name, &question),
             (None, Destination::Datagram(_)) => question.bytes().to_vec(),
         };
-        Box::new(Waiting { question, to, alias, query, failed: 0, server: 0, until: Nanos(0) })
+        Box::new(PendingQuery {
+            question,
+            destination,
+            alias,
+            query,
+            failure_count: 0,
+            server: 0,
+            deadline: Nanos(0),
+        })
     }
 }
 
 /// Builds a query that accepts the largest UDP response.
-fn build_query(name: &Name<Vec<u8>>, of: &Question) -> Vec<u8> {
+fn build_query(name: &Name<Vec<u8>>, question: &Question) -> Vec<u8> {
     let mut builder = MessageBuilder::new_vec().question();
     builder.header_mut().set_rd(true);
     // Many servers do not answer ANY queries in full.
-    let rtype = if of.rtype == Rtype::ANY { Rtype::A } else { of.rtype };
-    builder.push((name, rtype, of.class)).expect("a Vec has no size limit");
+    let rtype = if question.rtype == Rtype::ANY { Rtype::A } else { question.rtype };
+    builder.push((name, rtype, question.class)).expect("a Vec has no size limit");
     let mut builder = builder.additional();
-    let pushed = builder.opt(|options| {
+    let result = builder.opt(|options| {
         options.set_udp_payload_size(DATAGRAM_MAX);
         Ok(())
     });
-    pushed.expect("a Vec has no size limit");
+    result.expect("a Vec has no size limit");
     builder.finish()
 }
 
 pub struct Recursors {
     /// Message ids are signatures of a counter, so that earlier ids reveal nothing about the next.
     id_key: hmac::Key,
-    ids_drawn: u64,
+    id_counter: u64,
     /// The queries in flight, by upstream message id.
-    waiting: BTreeMap<u16, Box<Waiting>>,
+    pending: BTreeMap<u16, Box<PendingQuery>>,
     /// Deadlines and message ids. All queries have the same timeout, so the queue is sorted.
-    due: VecDeque<(Nanos, u16)>,
+    deadlines: VecDeque<(Nanos, u16)>,
     /// The recursor that answered last. It is tried first.
-    first: usize,
+    preferred_server: usize,
 }
 
 impl Recursors {
     pub fn new(secret: &[u8]) -> Recursors {
         let id_key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        Recursors { id_key, ids_drawn: 0, waiting: BTreeMap::new(), due: VecDeque::new(), first: 0 }
+        Recursors {
+            id_key,
+            id_counter: 0,
+            pending: BTreeMap::new(),
+            deadlines: VecDeque::new(),
+            preferred_server: 0,
+        }
     }
 
-    fn draw_id(&mut self) -> u16 {
-        self.ids_drawn += 1;
-        let signature = hmac::sign(&self.id_key, &self.ids_drawn.to_le_bytes());
+    fn generate_id(&mut self) -> u16 {
+        self.id_counter += 1;
+        let signature = hmac::sign(&self.id_key, &self.id_counter.to_le_bytes());
         u16::from_le_bytes(*signature.as_ref().first_chunk().expect("a signature has 32 bytes"))
     }
 
@@ -105,67 +119,67 @@ impl Recursors {
         &mut self,
         cx: &mut Cx<'_>,
         servers: &[SocketAddr],
-        mut waiting: Box<Waiting>,
-    ) -> Result<(), Box<Waiting>> {
-        if waiting.failed >= servers.len() || self.waiting.len() >= WAITING_MAX {
-            return Err(waiting);
+        mut pending: Box<PendingQuery>,
+    ) -> Result<(), Box<PendingQuery>> {
+        if pending.failure_count >= servers.len() || self.pending.len() >= PENDING_MAX {
+            return Err(pending);
         }
-        waiting.server = (self.first + waiting.failed) % servers.len();
-        let server = servers[waiting.server];
+        pending.server = (self.preferred_server + pending.failure_count) % servers.len();
+        let server = servers[pending.server];
         // A random id and source port make responses hard to forge.
         let id = loop {
-            let id = self.draw_id();
-            if !self.waiting.contains_key(&id) {
+            let id = self.generate_id();
+            if !self.pending.contains_key(&id) {
                 break id;
             }
         };
-        cx.send_datagram(Listener::to_ask(Session::DOOR, server.ip()), server, |out| {
+        cx.send_datagram(Listener::outbound(Session::DOOR_ID, server.ip()), server, |out| {
             out.extend_from_slice(&id.to_be_bytes());
-            out.extend_from_slice(&waiting.query[2..]);
+            out.extend_from_slice(&pending.query[2..]);
         });
-        waiting.until = cx.now.plus(TIMEOUT);
-        self.due.push_back((waiting.until, id));
-        self.waiting.insert(id, waiting);
+        pending.deadline = cx.now.plus(TIMEOUT);
+        self.deadlines.push_back((pending.deadline, id));
+        self.pending.insert(id, pending);
         Ok(())
     }
 
     /// Matches a response to its pending query, if any. The flag is false if the recursor failed and the next should be tried.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         from: SocketAddr,
         bytes: &[u8],
         servers: &[SocketAddr],
-    ) -> Option<(Box<Waiting>, bool)> {
+    ) -> Option<(Box<PendingQuery>, bool)> {
         let message = Message::from_octets(bytes).ok()?;
         let id = message.header().id();
-        let waiting = self.waiting.get(&id)?;
+        let pending = self.pending.get(&id)?;
         let is_match = message.header().qr()
-            && servers.get(waiting.server) == Some(&from)
+            && servers.get(pending.server) == Some(&from)
             && message.sole_question().ok()?
-                == Message::from_octets(&waiting.query).ok()?.sole_question().ok()?;
-        let mut waiting = if is_match { self.waiting.remove(&id)? } else { return None };
-        let is_answer = [Rcode::NOERROR, Rcode::NXDOMAIN].contains(&message.header().rcode());
-        if is_answer {
-            self.first = waiting.server;
+                == Message::from_octets(&pending.query).ok()?.sole_question().ok()?;
+        let mut pending = if is_match { self.pending.remove(&id)? } else { return None };
+        let is_success = [Rcode::NOERROR, Rcode::NXDOMAIN].contains(&message.header().rcode());
+        if is_success {
+            self.preferred_server = pending.server;
         }
-        waiting.failed += usize::from(!is_answer);
-        Some((waiting, is_answer))
+        pending.failure_count += usize::from(!is_success);
+        Some((pending, is_success))
     }
 
     /// Removes and returns a query whose recursor has timed out.
-    pub fn overdue(&mut self, now: Nanos) -> Option<Box<Waiting>> {
-        while let Some(&(due, id)) = self.due.front().filter(|(due, _)| *due <= now) {
-            self.due.pop_front();
-            if self.waiting.get(&id).is_some_and(|waiting| waiting.until == due) {
-                let mut waiting = self.waiting.remove(&id)?;
-                waiting.failed += 1;
-                return Some(waiting);
+    pub fn pop_expired(&mut self, now: Nanos) -> Option<Box<PendingQuery>> {
+        while let Some(&(deadline, id)) = self.deadlines.front().filter(|(deadline, _)| *deadline <= now) {
+            self.deadlines.pop_front();
+            if self.pending.get(&id).is_some_and(|pending| pending.deadline == deadline) {
+                let mut pending = self.pending.remove(&id)?;
+                pending.failure_count += 1;
+                return Some(pending);
             }
         }
         None
     }
 
     pub fn deadline(&self) -> Nanos {
-        self.due.front().map_or(Nanos::MAX, |(due, _)| *due)
+        self.deadlines.front().map_or(Nanos::MAX, |(deadline, _)| *deadline)
     }
 }

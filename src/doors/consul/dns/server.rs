@@ -1,17 +1,17 @@
-//! The node-wide part of the DNS door: its settings and the state that all lanes share.
+//! The node-wide part of the DNS door: its settings and the state that all edges share.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use quorate_base::keys::{BadConfig, Listen, bad};
+use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Origin, keys};
-use quorate_door::{Host, NodeKeys, Places};
-use quorate_realms::catalog::rights::{ANONYMOUS, By};
+use quorate_door::{Host, ListenAddresses, NodeSettings};
+use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
 
 use super::door::Dns;
 use super::session::LISTENER;
 use super::types::Config;
-use crate::config::Guard;
+use crate::config::AclMode;
 
 keys! {
     /// The settings of the DNS door.
@@ -49,21 +49,21 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Dns;
 
-    fn check(args: &Args, node: &NodeKeys<'_>) -> Result<(Places, Config), BadConfig> {
+    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
         let ttl = |text: &String| {
             let parsed =
                 text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
             parsed.ok_or_else(|| {
-                bad(
+                config_error(
                     "consul-dns-service-ttl",
                     format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5"),
                 )
             })
         };
         let recursor = |text: &String| {
-            let at = text.parse::<SocketAddr>().ok();
-            at.or_else(|| Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, 53))).ok_or_else(|| {
-                bad(
+            let address = text.parse::<SocketAddr>().ok();
+            address.or_else(|| Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, 53))).ok_or_else(|| {
+                config_error(
                     "consul-dns-recursors",
                     format!("{text:?} is neither ADDRESS nor ADDRESS:PORT, such as 1.1.1.1"),
                 )
@@ -71,32 +71,32 @@ impl quorate_door::Server for Server {
         };
         let datacenters = node.args_of::<crate::server::Args>().datacenters()?;
         let config = Config {
-            datacenter: datacenters.own.clone(),
+            datacenter: datacenters.local_name.clone(),
             datacenters,
             only_passing: args.consul_dns_only_passing.unwrap_or(false),
             node_ttl: args.consul_dns_node_ttl.unwrap_or(0),
             service_ttls: args.consul_dns_service_ttl.iter().flatten().map(ttl).collect::<Result<_, _>>()?,
-            sets_truncated: args.consul_dns_truncate.unwrap_or(false),
+            enable_truncate: args.consul_dns_truncate.unwrap_or(false),
             recursors: args.consul_dns_recursors.iter().flatten().map(recursor).collect::<Result<_, _>>()?,
-            rate: args.consul_dns_rate.unwrap_or(0),
-            by: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
-                Guard::Off => None,
-                guard => Some(By { token: ANONYMOUS, is_open: guard == Guard::Allow }),
+            rate_limit: args.consul_dns_rate.unwrap_or(0),
+            caller: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
+                AclMode::Off => None,
+                acl_mode => Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow }),
             },
             ..Config::default()
         };
-        let at = args.consul_dns.and_then(Listen::at);
-        Ok((at.map(|at| (LISTENER, at)).into_iter().collect(), config))
+        let address = args.consul_dns.and_then(Listen::address);
+        Ok((address.map(|address| (LISTENER, address)).into_iter().collect(), config))
     }
 
-    fn open(config: &Config, host: &Host) -> Result<Server, BadConfig> {
+    fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
         let mut config = config.clone();
         config.datacenters.probe = Some(host.probe);
-        config.datacenters.budget = host.forwarded.clone();
+        config.datacenters.budget = host.forward_budget.clone();
         Ok(Server { config: Arc::new(config), random: host.random, wall_ms: host.wall_ms })
     }
 
-    fn lane(&self, _: Origin) -> Dns {
+    fn new_door(&self, _: Origin) -> Dns {
         let secret = [(); 4].map(|()| (self.random)().to_le_bytes());
         Dns::new(self.config.clone(), (self.random)(), self.wall_ms).with_secret(secret.as_flattened())
     }

@@ -4,26 +4,26 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 use quorate_base::ports::Listener;
-use quorate_door::{Cx, Numbered};
+use quorate_door::{Cx, HasDoorId};
 
 use super::question::Question;
 
-pub const LISTENER: Listener = Listener { door: Session::DOOR, nth: 0 };
+pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
 
 /// A connection is closed after this time without a complete query.
-const IDLE: Nanos = Nanos(10_000_000_000);
+const IDLE_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 pub struct Session {
-    pub(super) from: IpAddr,
+    pub(super) remote_ip: IpAddr,
     /// The query that is waiting for the catalog.
     pub(super) question: Option<Question>,
     pub(super) is_busy: bool,
 }
 
 impl Session {
-    pub fn open(cx: &mut Cx<'_>, from: IpAddr) -> Session {
-        cx.alarm(cx.now.plus(IDLE));
-        Session { from, question: None, is_busy: false }
+    pub fn open(cx: &mut Cx<'_>, remote_ip: IpAddr) -> Session {
+        cx.set_alarm(cx.now.plus(IDLE_TIMEOUT));
+        Session { remote_ip, question: None, is_busy: false }
     }
 
     pub fn respond(&mut self, cx: &mut Cx<'_>, message: &[u8]) {
@@ -31,14 +31,18 @@ impl Session {
         cx.out().extend_from_slice(&length.to_be_bytes());
         cx.out().extend_from_slice(message);
         self.is_busy = false;
-        cx.alarm(cx.now.plus(IDLE));
+        cx.set_alarm(cx.now.plus(IDLE_TIMEOUT));
     }
 
     pub fn on_alarm(&mut self, cx: &mut Cx<'_>) {
-        if self.is_busy { cx.alarm(cx.now.plus(IDLE)) } else { cx.hang_up("the connection was idle") }
+        if self.is_busy {
+            cx.set_alarm(cx.now.plus(IDLE_TIMEOUT))
+        } else {
+            cx.close("the connection was idle")
+        }
     }
 }
 
-impl Numbered for Session {
-    const DOOR: u32 = 4;
+impl HasDoorId for Session {
+    const DOOR_ID: u32 = 4;
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::Rcode;
-use quorate_realms::catalog::rights::By;
+use quorate_realms::catalog::permissions::Caller;
 use serde_json::Value;
 
 use crate::datacenters::{self, Datacenters};
@@ -24,14 +24,14 @@ pub struct Config {
     /// The TTLs of services, by name. A trailing `*` matches any suffix.
     pub service_ttls: Vec<(String, u32)>,
     /// Set the TC flag on truncated responses, so that clients can retry over TCP.
-    pub sets_truncated: bool,
+    pub enable_truncate: bool,
     /// The upstream servers for other domains, tried in turn.
     pub recursors: Vec<SocketAddr>,
     /// The maximum UDP responses per second to one network. 0 means unlimited.
-    pub rate: u32,
+    pub rate_limit: u32,
     /// The anonymous caller. `None` if ACLs are off.
-    pub by: Option<By>,
-    /// DNS queries carry no token. If this one is set, it replaces the anonymous token.
+    pub caller: Option<Caller>,
+    /// The ACL token for all lookups, since DNS queries carry none. If empty, the anonymous token applies.
     pub token: SharedToken,
 }
 
@@ -39,15 +39,15 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             domain: "consul".into(),
-            datacenter: datacenters::DEFAULT.into(),
+            datacenter: datacenters::DEFAULT_NAME.into(),
             datacenters: Datacenters::default(),
             only_passing: false,
             node_ttl: 0,
             service_ttls: Vec::new(),
-            sets_truncated: false,
+            enable_truncate: false,
             recursors: Vec::new(),
-            rate: 0,
-            by: None,
+            rate_limit: 0,
+            caller: None,
             token: SharedToken::default(),
         }
     }
@@ -61,20 +61,20 @@ pub enum Lookup {
         tag: Option<String>,
     },
     Node(String),
-    Prepared(String),
+    PreparedQuery(String),
     /// One of the lookups above, in another datacenter.
     Remote(String, Box<Lookup>),
     /// A name that encodes an address.
     Address(IpAddr),
     /// A reverse lookup.
-    Owner(IpAddr),
+    Reverse(IpAddr),
     Servers,
     /// A name in our domain that cannot exist.
-    Nothing,
+    NonExistent,
     /// A name outside our domain.
-    Foreign,
+    External,
     /// A query that is rejected with this code.
-    Refused(Rcode),
+    Rejected(Rcode),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -82,7 +82,7 @@ pub struct Host {
     pub node: String,
     /// An IP address or a host name.
     pub address: String,
-    /// The instances of a node share it.
+    /// The node's metadata, shared by all of its instances.
     pub meta: std::sync::Arc<[(String, String)]>,
 }
 
@@ -113,39 +113,39 @@ impl Host {
 }
 
 impl Instance {
-    /// An instance without tags, from the fields of its service. `warns` is set if one of its checks has a warning.
-    pub fn new(host: Host, service: &str, fields: &Value, warns: bool) -> Instance {
-        let number = |of: &Value| of.as_u64().and_then(|number| u16::try_from(number).ok());
+    /// An instance without tags, from the fields of its service. `has_warning` is set if one of its checks has a warning.
+    pub fn new(host: Host, service: &str, fields: &Value, has_warning: bool) -> Instance {
+        let number = |value: &Value| value.as_u64().and_then(|number| u16::try_from(number).ok());
         let address = fields["Address"].as_str().unwrap_or("");
         Instance {
             service: service.into(),
             address: address.into(),
             ip: if address.is_empty() { &host.address } else { address }.parse().ok(),
             port: number(&fields["Port"]).unwrap_or(0),
-            weight: number(&fields["Weights"][if warns { "Warning" } else { "Passing" }]).unwrap_or(1),
+            weight: number(&fields["Weights"][if has_warning { "Warning" } else { "Passing" }]).unwrap_or(1),
             tags: Vec::new(),
             host,
         }
     }
 
     /// The instance's address, or else its node's.
-    pub fn place(&self) -> &str {
+    pub fn effective_address(&self) -> &str {
         if self.address.is_empty() { &self.host.address } else { &self.address }
     }
 }
 
 /// The result of a lookup.
 #[derive(Clone, Debug)]
-pub enum Found<'a> {
+pub enum LookupResult<'a> {
     /// Healthy instances in response order.
     Instances {
-        all: Vec<&'a Instance>,
+        instances: Vec<&'a Instance>,
         ttl: u32,
     },
     Node(Host),
     /// The node or service that a reverse lookup found.
-    OwnerNode(String),
-    OwnerService(String),
+    ReverseNode(String),
+    ReverseService(String),
     Servers(Vec<&'a Host>),
-    Nothing,
+    NotFound,
 }

@@ -1,16 +1,16 @@
-//! Limits the nesting of registrations. The JSON parser accepts 127 levels, and an agent's file and the servers' listings add a few
-//! to those of a registration.
+//! Limits the JSON nesting depth of registrations. The parser accepts 127 levels, and the agent's state file and the servers'
+//! listings wrap a registration in a few more.
 
-use crate::refusal::Refused;
+use crate::error::ApiError;
 
-const REGISTRATION_MAX: usize = 64;
-const PARSER_MAX: usize = 120;
+const REGISTRATION_DEPTH_MAX: usize = 64;
+const PARSER_DEPTH_MAX: usize = 120;
 
-/// Pairs each byte with the number of arrays and objects that it belongs to.
+/// Pairs each byte with its nesting depth.
 fn depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
     let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
     json.iter().map(move |&byte| {
-        let before = depth;
+        let previous_depth = depth;
         match byte {
             _ if is_escaped => is_escaped = false,
             b'"' => in_string = !in_string,
@@ -19,27 +19,28 @@ fn depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
             b']' | b'}' => depth = depth.saturating_sub(1),
             _ => {}
         }
-        (byte, depth.max(before))
+        (byte, depth.max(previous_depth))
     })
 }
 
-pub fn check_depth(registration: &[u8]) -> Result<(), Refused> {
-    match depths(registration).all(|(_, depth)| depth <= REGISTRATION_MAX) {
+pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
+    match depths(registration).all(|(_, depth)| depth <= REGISTRATION_DEPTH_MAX) {
         true => Ok(()),
-        false => Err(Refused::new(
+        false => Err(ApiError::new(
             400,
-            format!("a registration may have {REGISTRATION_MAX} levels of nested JSON"),
+            format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON"),
         )),
     }
 }
 
-/// Replaces the values that are too deep for the parser with `null`. Files of release 0.3.0 and the catalog may contain them.
+/// Replaces values that are nested too deeply for the parser with `null`. The catalog and state files written by release 0.3.0
+/// may contain such values.
 pub fn without_deep_values(json: &[u8]) -> Vec<u8> {
     let (mut out, mut previous) = (Vec::with_capacity(json.len()), 0);
     for (byte, depth) in depths(json) {
-        if depth <= PARSER_MAX {
+        if depth <= PARSER_DEPTH_MAX {
             out.push(byte);
-        } else if previous <= PARSER_MAX {
+        } else if previous <= PARSER_DEPTH_MAX {
             out.extend_from_slice(b"null");
         }
         previous = depth;

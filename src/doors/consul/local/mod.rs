@@ -1,5 +1,5 @@
-//! The part of a client agent that does no I/O. [`Registry`] holds the services and checks of the agent's host, schedules their
-//! probes, and computes the calls that make the catalog agree with it. The root crate has the agent's sockets and threads.
+//! The I/O-free part of a client agent. [`Registry`] holds the services and checks of the agent's host, schedules their probes,
+//! and computes the calls that synchronize the catalog with them. The agent's sockets and threads are in the root crate.
 
 mod change;
 mod depth;
@@ -9,7 +9,7 @@ pub use change::Change;
 pub use depth::without_deep_values;
 pub use registry::{Call, Registry};
 
-pub use crate::agent::read_token;
-pub use crate::refusal::{NO_LEADER, Refused};
-pub use crate::request::{ADMIN_TOKEN, AGENT, is_cross_site, origin_form, token};
-pub use crate::session::{BODY_MAX, CROSS_SITE};
+pub use crate::agent::parse_token_update;
+pub use crate::error::{ApiError, NO_LEADER};
+pub use crate::request::{ADMIN_TOKEN_HEADER, AGENT_HEADER, is_cross_site, origin_form, token_from_headers};
+pub use crate::session::{BODY_MAX, CROSS_SITE_ERROR};

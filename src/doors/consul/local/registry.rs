@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use quorate_base::Nanos;
-use quorate_base::sum::hash64;
-use quorate_door::probe::{Probe, Reach};
+use quorate_base::checksum::hash64;
+use quorate_door::probe::{AddressPolicy, Probe};
 use quorate_realms::catalog::records::{self, CRITICAL};
-use quorate_wire::http1::encoded;
+use quorate_wire::http1::percent_encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::change::{Change, is_script};
 use super::depth::without_deep_values;
 use crate::agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::definitions::{Definition, Registrant};
-use crate::probes::plan::Plan;
-use crate::probes::watch::{Threads, Watch};
-use crate::shapes;
+use crate::definitions::{CheckDefinition, Registrant};
+use crate::probes::plan::ProbePlan;
+use crate::probes::tracker::{CheckTracker, ProbeSlots};
+use crate::schema;
 
-/// A `PUT` for a server.
+/// A `PUT` request that the agent must send to a server.
 #[derive(Debug, PartialEq)]
 pub struct Call {
     pub path: String,
@@ -27,7 +27,7 @@ pub struct Call {
     pub body: Value,
 }
 
-/// Both maps are indexed by ids in lower case.
+/// The agent's local services and checks, keyed by lowercase id.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Registry {
     services: BTreeMap<String, Entry>,
@@ -36,37 +36,37 @@ pub struct Registry {
     #[serde(skip)]
     started: u64,
     #[serde(skip)]
-    threads: Threads,
+    threads: ProbeSlots,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct Entry {
     body: Map<String, Value>,
     token: String,
-    /// It comes from a configuration file.
+    /// Whether the entry comes from a configuration file.
     is_of_file: bool,
-    /// A server has been told of this version.
+    /// Whether this version of the entry has been sent to a server.
     #[serde(skip)]
     is_sent: bool,
-    /// For a service: how the catalog showed it after that.
+    /// For a service, its catalog row after the last sync. A different row later reveals an external change.
     #[serde(skip)]
     listed: Option<Value>,
-    /// For a check: it was critical when the catalog last showed it, or since.
+    /// For a check, whether its latest status, from the catalog or from a probe, is critical.
     #[serde(skip)]
     is_critical: bool,
     #[serde(skip)]
-    watch: Option<Watch>,
-    /// The status and output of the check's last probe that counted, and whether a server has to be told.
+    watch: Option<CheckTracker>,
+    /// The check's last recorded status and output, and whether they must still be sent to a server.
     #[serde(skip)]
     result: Option<(String, String, bool)>,
 }
 
 impl Entry {
     fn text(&self, name: &str) -> &str {
-        shapes::text(&self.body, name).unwrap_or_default()
+        schema::text(&self.body, name).unwrap_or_default()
     }
 
-    fn is_of(&self, service: &str) -> bool {
+    fn belongs_to(&self, service: &str) -> bool {
         self.text("ServiceID").eq_ignore_ascii_case(service)
     }
 
@@ -76,20 +76,20 @@ impl Entry {
 }
 
 /// Indexes an agent's listing by ids in lower case.
-fn by_id(listing: &Value) -> BTreeMap<String, &Value> {
+fn index_by_id(listing: &Value) -> BTreeMap<String, &Value> {
     listing.as_object().into_iter().flatten().map(|(id, row)| (id.to_ascii_lowercase(), row)).collect()
 }
 
 impl Registry {
-    /// Reads what `save` has written. Script checks are dropped unless clients may still register them.
+    /// Deserializes the output of `save`. Drops script checks unless `allows_scripts` is set.
     pub fn load(bytes: &[u8], allows_scripts: bool) -> Result<Registry, String> {
         let mut registry: Registry =
-            serde_json::from_slice(&without_deep_values(bytes)).map_err(|why| why.to_string())?;
+            serde_json::from_slice(&without_deep_values(bytes)).map_err(|error| error.to_string())?;
         registry.checks.retain(|_, check| allows_scripts || !is_script(&check.body));
         Ok(registry)
     }
 
-    /// The result contains tokens.
+    /// Serializes the registry. The output contains ACL token secrets.
     pub fn save(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("all keys are strings")
     }
@@ -98,25 +98,25 @@ impl Registry {
     pub fn has_target(&self, change: &Change) -> bool {
         let has_service = |id: &str| self.services.contains_key(&id.to_ascii_lowercase());
         match change {
-            Change::Service { .. } => true,
-            Change::Check(check) => {
+            Change::RegisterService { .. } => true,
+            Change::RegisterCheck(check) => {
                 check["ServiceID"].as_str().is_none_or(|id| id.is_empty() || has_service(id))
             }
-            Change::DropService(id) => has_service(id),
-            Change::DropCheck(id) => self.checks.contains_key(&id.to_ascii_lowercase()),
+            Change::DeregisterService(id) => has_service(id),
+            Change::DeregisterCheck(id) => self.checks.contains_key(&id.to_ascii_lowercase()),
         }
     }
 
-    /// Applies a client's request. `is_sent` says that a server has already done so.
+    /// Applies a client's request. `is_sent` is true if a server has already applied it.
     pub fn apply(&mut self, change: Change, token: &str, is_sent: bool) {
         self.put(change, || Entry { token: token.into(), is_sent, ..Entry::default() });
     }
 
-    /// Replaces the registrations that come from files. Each has its token.
-    pub fn replace_files(&mut self, all: Vec<(Change, String)>) {
+    /// Replaces all registrations that come from configuration files. Each change is paired with its ACL token.
+    pub fn replace_files(&mut self, changes: Vec<(Change, String)>) {
         let old: BTreeMap<_, _> = self.checks.extract_if(.., |_, check| check.is_of_file).collect();
         self.services.retain(|_, service| !service.is_of_file);
-        for (change, token) in all {
+        for (change, token) in changes {
             self.put(change, || Entry { token: token.clone(), is_of_file: true, ..Entry::default() });
         }
         for (id, old) in old {
@@ -128,24 +128,25 @@ impl Registry {
         self.checks.retain(|_, check| has_service(check.text("ServiceID")));
     }
 
-    fn put(&mut self, change: Change, blank: impl Fn() -> Entry) {
+    fn put(&mut self, change: Change, new_entry: impl Fn() -> Entry) {
         let checks = match change {
-            Change::Service { id, body, checks, replaces } => {
-                let is_kept =
+            Change::RegisterService { id, body, checks, replace_checks } => {
+                let is_retained =
                     |check: &Entry| checks.iter().any(|new| new["CheckID"] == check.text("CheckID"));
-                self.checks.retain(|_, check| !replaces || !check.is_of(&id) || is_kept(check));
-                self.services.insert(id.to_ascii_lowercase(), Entry { body, ..blank() });
+                self.checks
+                    .retain(|_, check| !replace_checks || !check.belongs_to(&id) || is_retained(check));
+                self.services.insert(id.to_ascii_lowercase(), Entry { body, ..new_entry() });
                 checks
             }
-            Change::Check(check) => vec![check],
-            Change::DropService(id) => {
+            Change::RegisterCheck(check) => vec![check],
+            Change::DeregisterService(id) => {
                 self.services.remove(&id.to_ascii_lowercase());
-                return self.checks.retain(|_, check| id.is_empty() || !check.is_of(&id));
+                return self.checks.retain(|_, check| id.is_empty() || !check.belongs_to(&id));
             }
-            Change::DropCheck(id) => return drop(self.checks.remove(&id.to_ascii_lowercase())),
+            Change::DeregisterCheck(id) => return drop(self.checks.remove(&id.to_ascii_lowercase())),
         };
         for body in checks {
-            let mut new = Entry { body, ..blank() };
+            let mut new = Entry { body, ..new_entry() };
             let id = new.text("CheckID").to_ascii_lowercase();
             // Clients repeat their registrations, which must not postpone the probes.
             if let Some(old) = self.checks.remove(&id).filter(|old| old.body == new.body) {
@@ -156,91 +157,94 @@ impl Registry {
     }
 
     /// Whether this agent probes the check, so that clients must not set its status.
-    pub fn probes(&self, id: &str) -> bool {
-        let definition = self.checks.get(&id.to_ascii_lowercase()).map(|check| Definition::read(&check.body));
+    pub fn is_probed(&self, id: &str) -> bool {
+        let definition =
+            self.checks.get(&id.to_ascii_lowercase()).map(|check| CheckDefinition::parse(&check.body));
         definition.is_some_and(|definition| definition.is_ok_and(|definition| definition.is_probe()))
     }
 
-    /// Returns the probes that are due. `done` gets each one's number, status and output.
+    /// Returns the probes that are due. Each probe calls `on_done` with its sequence number, status and output.
     pub fn due_probes(
         &mut self,
         now: Nanos,
-        done: impl FnOnce(u64, &'static str, String) + Clone + Send + 'static,
+        on_done: impl FnOnce(u64, &'static str, String) + Clone + Send + 'static,
     ) -> Vec<Probe> {
         let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
-            let watch = check.watch.get_or_insert_with(|| {
+            let tracker = check.watch.get_or_insert_with(|| {
                 let definition =
-                    Definition::read(&check.body).unwrap_or_default().registered_by(Registrant {
+                    CheckDefinition::parse(&check.body).unwrap_or_default().registered_by(Registrant {
                         is_local: true,
                         client: Some(hash64(check.token.as_bytes())),
                     });
-                let plan = Plan::read(&definition.probe, "", "", true);
-                let first = now.plus(Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1)));
-                Watch::new(
+                let plan = ProbePlan::parse(&definition.probe, "", "", true);
+                let first_probe_at = now.plus(Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1)));
+                CheckTracker::new(
                     &records::Check::default(),
                     "",
                     plan,
                     now,
-                    if definition.is_probe() { first } else { Nanos::MAX },
+                    if definition.is_probe() { first_probe_at } else { Nanos::MAX },
                 )
             });
-            if watch.next <= now && watch.in_flight.is_none() {
+            if tracker.next_probe_at <= now && tracker.in_flight.is_none() {
                 self.started += 1;
-                let (number, done) = (self.started, done.clone());
-                let reach = Reach { is_local: true, ..Reach::default() };
-                probes.extend(watch.start(&self.threads, now, number, reach, move |status, output| {
-                    done(number, status, output)
+                let (number, on_done) = (self.started, on_done.clone());
+                let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
+                probes.extend(tracker.start(&self.threads, now, number, policy, move |status, output| {
+                    on_done(number, status, output)
                 }));
             }
         }
         probes
     }
 
-    /// Records the result of a probe. Returns true if a server has to be told.
-    pub fn on_probed(&mut self, now: Nanos, number: u64, status: &str, output: &str) -> bool {
-        let is_it =
-            |check: &&mut Entry| check.watch.as_ref().is_some_and(|watch| watch.in_flight == Some(number));
-        let Some(Entry { watch: Some(watch), result, is_critical, .. }) =
-            self.checks.values_mut().find(is_it)
+    /// Records the result of a probe. Returns true if an update must be sent to a server.
+    pub fn on_probe_result(&mut self, now: Nanos, number: u64, status: &str, output: &str) -> bool {
+        let is_match = |check: &&mut Entry| {
+            check.watch.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number))
+        };
+        let Some(Entry { watch: Some(tracker), result, is_critical, .. }) =
+            self.checks.values_mut().find(is_match)
         else {
             return false;
         };
-        (watch.in_flight, watch.next) = (None, now.plus(watch.plan.interval));
-        let Some((status, output)) = watch.find(now, status, output) else { return false };
+        (tracker.in_flight, tracker.next_probe_at) = (None, now.plus(tracker.plan.interval));
+        let Some((status, output)) = tracker.record(now, status, output) else { return false };
         *is_critical = status == CRITICAL;
         *result = Some((status, output, true));
         true
     }
 
-    /// Takes the results that no server has been told yet.
-    pub fn results(&mut self) -> Vec<Call> {
-        let call =
-            |check: &mut Entry| {
-                let (status, output, is_new) = check.result.as_mut()?;
-                let body = std::mem::take(is_new).then(|| json!({"Status": status, "Output": output}))?;
-                Some(check.call(
-                    format!("/v1/agent/check/update/{}", encoded(check.text("CheckID").as_bytes())),
-                    body,
-                ))
-            };
+    /// Takes the check updates that have not been sent to a server yet.
+    pub fn take_updates(&mut self) -> Vec<Call> {
+        let call = |check: &mut Entry| {
+            let (status, output, is_new) = check.result.as_mut()?;
+            let body = std::mem::take(is_new).then(|| json!({"Status": status, "Output": output}))?;
+            Some(check.call(
+                format!("/v1/agent/check/update/{}", percent_encode(check.text("CheckID").as_bytes())),
+                body,
+            ))
+        };
         self.checks.values_mut().filter_map(call).collect()
     }
 
-    /// Notes that calls may have been lost. The next `repairs` and `results` repeat them.
-    pub fn doubt(&mut self) {
+    /// Marks all entries as unsent because calls may have been lost. The next `reconcile` and `take_updates` resend them.
+    pub fn mark_unsynced(&mut self) {
         for entry in self.services.values_mut().chain(self.checks.values_mut()) {
             entry.is_sent = false;
             entry.result.iter_mut().for_each(|(_, _, is_new)| *is_new = true);
         }
     }
 
-    /// Compares with the responses to `/v1/agent/services` and `/v1/agent/checks`, and returns the calls that repair the catalog.
-    pub fn repairs(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
-        let (services, checks) = (by_id(services), by_id(checks));
-        // The servers deregister a service that has stayed critical, if its check says so.
+    /// Runs anti-entropy. Compares the registry with the responses to `/v1/agent/services` and `/v1/agent/checks`, and returns
+    /// the calls that repair the catalog.
+    pub fn reconcile(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
+        let (services, checks) = (index_by_id(services), index_by_id(checks));
+        // Do not re-register a service that the servers removed because of `DeregisterCriticalServiceAfter`.
         let has_expired = |check: &&Entry| {
-            check.is_critical && Definition::read(&check.body).is_ok_and(|found| found.grace > 0)
+            check.is_critical
+                && CheckDefinition::parse(&check.body).is_ok_and(|definition| definition.deregister_after > 0)
         };
         let expired = self
             .checks
@@ -248,34 +252,35 @@ impl Registry {
             .filter(has_expired)
             .map(|check| check.text("ServiceID").to_ascii_lowercase());
         for id in expired.filter(|id| !services.contains_key(id)).collect::<Vec<_>>() {
-            self.put(Change::DropService(id), Entry::default);
+            self.put(Change::DeregisterService(id), Entry::default);
         }
         for (id, check) in &mut self.checks {
             let status = checks.get(id).and_then(|row| row["Status"].as_str());
             check.is_sent &= status.is_some();
             check.is_critical = status == Some(CRITICAL);
-            check.result.iter_mut().for_each(|(own, _, is_new)| *is_new |= status != Some(own));
+            check.result.iter_mut().for_each(|(local, _, is_new)| *is_new |= status != Some(local));
         }
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
-            let mut listed = services.get(id).map(|row| (*row).clone());
-            if let Some(row) = listed.as_mut().filter(|row| row["EnableTagOverride"] == true) {
+            let mut catalog_row = services.get(id).map(|row| (*row).clone());
+            if let Some(row) = catalog_row.as_mut().filter(|row| row["EnableTagOverride"] == true) {
                 let tags = row["Tags"].take();
                 service.body.insert("Tags".into(), tags);
             }
-            let own: Vec<&Entry> = self.checks.values().filter(|check| check.is_of(id)).collect();
-            let is_intact = listed.is_some() && (service.listed.is_none() || service.listed == listed);
-            let is_right = service.is_sent && is_intact && own.iter().all(|check| check.is_sent);
-            (service.is_sent, service.listed) = (true, listed.filter(|_| is_right));
-            if !is_right {
-                // One call has the service with its checks, so that it never appears healthy for lack of them.
+            let local: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
+            let is_intact =
+                catalog_row.is_some() && (service.listed.is_none() || service.listed == catalog_row);
+            let is_synced = service.is_sent && is_intact && local.iter().all(|check| check.is_sent);
+            (service.is_sent, service.listed) = (true, catalog_row.filter(|_| is_synced));
+            if !is_synced {
+                // Register the service and its checks in one call, because a service without checks would appear healthy.
                 let mut body = Value::from(service.body.clone());
-                body["Checks"] = own.iter().map(|check| Value::from(check.body.clone())).collect();
+                body["Checks"] = local.iter().map(|check| Value::from(check.body.clone())).collect();
                 calls.push(service.call("/v1/agent/service/register".into(), body));
             }
         }
         for check in self.checks.values_mut() {
-            if !std::mem::replace(&mut check.is_sent, true) && check.is_of("") {
+            if !std::mem::replace(&mut check.is_sent, true) && check.belongs_to("") {
                 calls.push(check.call("/v1/agent/check/register".into(), check.body.clone().into()));
             }
         }
@@ -302,10 +307,10 @@ impl Registry {
 mod tests {
     use super::*;
 
-    fn with(service: &str) -> Registry {
+    fn registry_with(service: &str) -> Registry {
         let mut registry = Registry::default();
         registry.apply(
-            Change::read("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap(),
+            Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap(),
             "t",
             true,
         );
@@ -318,19 +323,19 @@ mod tests {
 
     #[test]
     fn the_catalog_is_repaired_only_where_it_differs() {
-        let mut registry = with(r#"{"Name":"Web","Check":{"TTL":"5s"}}"#);
+        let mut registry = registry_with(r#"{"Name":"Web","Check":{"TTL":"5s"}}"#);
         let (web, check) = (
             json!({"Web": {"Port": 1}}),
             json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}}),
         );
-        assert_eq!(registry.repairs("n", &web, &check), []);
+        assert_eq!(registry.reconcile("n", &web, &check), []);
         for (services, checks) in
             [(&json!({"Web": {"Port": 2}}), &check), (&web, &json!({})), (&json!({}), &json!({}))]
         {
-            assert_eq!(paths(registry.repairs("n", services, checks)), ["/v1/agent/service/register"]);
-            assert_eq!(registry.repairs("n", &web, &check), []);
+            assert_eq!(paths(registry.reconcile("n", services, checks)), ["/v1/agent/service/register"]);
+            assert_eq!(registry.reconcile("n", &web, &check), []);
         }
-        let calls = registry.repairs("n", &json!({"Web": {"Port": 1}, "other": {}}), &check);
+        let calls = registry.reconcile("n", &json!({"Web": {"Port": 1}, "other": {}}), &check);
         assert_eq!(
             calls.iter().map(|call| &call.body).collect::<Vec<_>>(),
             [&json!({"Node": "n", "ServiceID": "other"})]
@@ -338,22 +343,24 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_the_servers_have_reaped_is_not_brought_back() {
+    fn reaped_service_is_not_registered_again() {
         let mut registry =
-            with(r#"{"Name":"web","Check":{"TTL":"5s","DeregisterCriticalServiceAfter":"1m"}}"#);
+            registry_with(r#"{"Name":"web","Check":{"TTL":"5s","DeregisterCriticalServiceAfter":"1m"}}"#);
         assert_eq!(
-            registry.repairs("n", &json!({"web": {}}), &json!({"service:web": {"Status": "critical"}})),
+            registry.reconcile("n", &json!({"web": {}}), &json!({"service:web": {"Status": "critical"}})),
             []
         );
-        assert_eq!(registry.repairs("n", &json!({}), &json!({})), []);
-        assert!(!registry.has_target(&Change::DropService("web".into())));
+        assert_eq!(registry.reconcile("n", &json!({}), &json!({})), []);
+        assert!(!registry.has_target(&Change::DeregisterService("web".into())));
     }
 
     #[test]
     fn a_stored_script_is_dropped_once_scripts_are_disabled() {
-        let saved = with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
+        let saved = registry_with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
         assert_eq!(
-            [true, false].map(|allows| Registry::load(&saved, allows).unwrap().probes("service:web")),
+            [true, false].map(|allows_scripts| Registry::load(&saved, allows_scripts)
+                .unwrap()
+                .is_probed("service:web")),
             [true, false]
         );
     }

@@ -1,14 +1,14 @@
 //! The exchange with a check's target for each protocol, and the status that results from it.
 
-use quorate_door::probe::{Event, Place, Step, Talk};
+use quorate_door::probe::{Endpoint, Event, ProbeProtocol, Step};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
-use quorate_wire::client::{Grpc, Heard};
-use quorate_wire::http2::{PREFACE, frame, put_head, put_settings, take_frame};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
 use quorate_wire::protobuf::{number_in, put_bytes};
 
-use super::http::{Http, tail};
-use crate::host::ALIVE;
-use crate::records::SILENT;
+use super::http::{HttpProbe, tail};
+use crate::host::ALIVE_OUTPUT;
+use crate::records::UNREACHABLE_OUTPUT;
 
 const WARNING: &str = "warning";
 
@@ -19,20 +19,22 @@ pub struct Protocol {
     /// The target as written in the definition, for the check's output.
     pub target: String,
     pub args: Vec<String>,
-    pub http: Http,
-    pub place: Place,
+    pub http: HttpProbe,
+    pub destination: Endpoint,
 }
 
 impl Protocol {
-    pub fn talk(&self) -> Box<dyn Talk> {
-        let (place, target) = (self.place.clone(), self.target.clone());
+    pub fn new_exchange(&self) -> Box<dyn ProbeProtocol> {
+        let (destination, target) = (self.destination.clone(), self.target.clone());
         match &self.kind[..] {
             "http" => Box::new(self.http.clone()),
-            "grpc" => Box::new(GrpcHealth { place, target, client: Grpc::default(), received: 0 }),
-            "h2ping" => Box::new(H2Ping { place, inbox: Vec::new() }),
-            "script" => Box::new(Script(self.args.clone())),
-            "host" => Box::new(Host(place)),
-            _ => Box::new(Connect { place, target }),
+            "grpc" => {
+                Box::new(GrpcHealth { destination, target, client: GrpcClient::default(), received_bytes: 0 })
+            }
+            "h2ping" => Box::new(H2Ping { destination, input: Vec::new() }),
+            "script" => Box::new(ScriptProbe(self.args.clone())),
+            "host" => Box::new(HostProbe(destination)),
+            _ => Box::new(ConnectProbe { destination, target }),
         }
     }
 }
@@ -42,61 +44,61 @@ fn critical(output: impl Into<String>) -> Step {
 }
 
 /// A TCP check passes if the connection is accepted. A UDP check passes unless the datagram is refused.
-struct Connect {
-    place: Place,
+struct ConnectProbe {
+    destination: Endpoint,
     target: String,
 }
 
-impl Talk for Connect {
-    fn go_on(&mut self, event: Event<'_>) -> Step {
-        let kind = if self.place.is_udp { "UDP" } else { "TCP" };
+impl ProbeProtocol for ConnectProbe {
+    fn on_event(&mut self, event: Event<'_>) -> Step {
+        let kind = if self.destination.is_udp { "UDP" } else { "TCP" };
         match event {
-            Event::Begins => Step::Connect(self.place.clone()),
-            Event::Connected if self.place.is_udp => Step::Say(Vec::new()),
-            Event::Failed { why, .. } => critical(why),
+            Event::Started => Step::Connect(self.destination.clone()),
+            Event::Connected if self.destination.is_udp => Step::Send(Vec::new()),
+            Event::Failed { reason: error, .. } => critical(error),
             _ => Step::Done(PASSING, format!("{kind} connect {}: Success", self.target)),
         }
     }
 }
 
 /// Tests whether a host is reachable. A refused connection counts as reachable.
-struct Host(Place);
+struct HostProbe(Endpoint);
 
-impl Talk for Host {
-    fn go_on(&mut self, event: Event<'_>) -> Step {
+impl ProbeProtocol for HostProbe {
+    fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
-            Event::Begins => Step::Connect(self.0.clone()),
-            Event::Failed { answers: false, .. } => critical(SILENT),
-            _ => Step::Done(PASSING, ALIVE.into()),
+            Event::Started => Step::Connect(self.0.clone()),
+            Event::Failed { is_reachable: false, .. } => critical(UNREACHABLE_OUTPUT),
+            _ => Step::Done(PASSING, ALIVE_OUTPUT.into()),
         }
     }
 }
 
 struct GrpcHealth {
-    place: Place,
+    destination: Endpoint,
     /// `HOST:PORT`, or `HOST:PORT/SERVICE`.
     target: String,
-    client: Grpc,
-    received: usize,
+    client: GrpcClient,
+    received_bytes: usize,
 }
 
 const GRPC_RESPONSE_MAX: usize = 64 << 10;
 const SERVING: u64 = 1;
-const SERVING_WORDS: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
+const SERVING_STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 impl GrpcHealth {
-    fn take(&mut self, heard: Heard) -> Option<Step> {
-        match heard {
-            Heard::Ready => None,
-            Heard::Message(_, message) => Some(match number_in(&message, 1) {
+    fn on_grpc_event(&mut self, grpc_event: GrpcEvent) -> Option<Step> {
+        match grpc_event {
+            GrpcEvent::Ready => None,
+            GrpcEvent::Message(_, message) => Some(match number_in(&message, 1) {
                 SERVING => Step::Done(PASSING, format!("gRPC check {}: success", self.target)),
                 other => {
-                    let word = SERVING_WORDS.get(other as usize).copied().unwrap_or("UNKNOWN");
-                    critical(format!("gRPC {} serving status: {word}", self.target))
+                    let status = SERVING_STATUS_NAMES.get(other as usize).copied().unwrap_or("UNKNOWN");
+                    critical(format!("gRPC {} serving status: {status}", self.target))
                 }
             }),
-            Heard::Ended(_, code, why) => {
-                Some(critical(format!("rpc error: code = {} desc = {why}", code_name(code))))
+            GrpcEvent::Ended(_, code, error) => {
+                Some(critical(format!("rpc error: code = {} desc = {error}", code_name(code))))
             }
         }
     }
@@ -111,37 +113,40 @@ fn code_name(code: u8) -> String {
     }
 }
 
-impl Talk for GrpcHealth {
-    fn go_on(&mut self, event: Event<'_>) -> Step {
+impl ProbeProtocol for GrpcHealth {
+    fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
-            Event::Begins => Step::Connect(self.place.clone()),
+            Event::Started => Step::Connect(self.destination.clone()),
             Event::Connected => {
                 let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
                 self.client.authority = address.into();
                 let (mut out, mut request) = (self.client.connect(), Vec::new());
                 put_bytes(&mut request, 1, service.as_bytes());
                 self.client.call(&mut out, "/grpc.health.v1.Health/Check", &request);
-                Step::Say(out)
+                Step::Send(out)
             }
-            Event::Heard(bytes) => {
-                self.received += bytes.len();
-                if self.received > GRPC_RESPONSE_MAX {
+            Event::Received(bytes) => {
+                self.received_bytes += bytes.len();
+                if self.received_bytes > GRPC_RESPONSE_MAX {
                     return critical("rpc error: code = ResourceExhausted desc = the response is too large");
                 }
                 let mut out = Vec::new();
-                match self.client.hear(bytes, &mut out) {
-                    Err(why) => critical(why),
-                    Ok(all) => {
-                        all.into_iter().find_map(|heard| self.take(heard)).unwrap_or(match out.len() {
-                            0 => Step::Listen,
-                            _ => Step::Say(out),
-                        })
-                    }
+                match self.client.receive(bytes, &mut out) {
+                    Err(error) => critical(error),
+                    Ok(events) => events
+                        .into_iter()
+                        .find_map(|grpc_event| self.on_grpc_event(grpc_event))
+                        .unwrap_or(match out.len() {
+                            0 => Step::Receive,
+                            _ => Step::Send(out),
+                        }),
                 }
             }
-            Event::Silence => critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded"),
-            Event::Failed { why, .. } => critical(format!(
-                "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing: {why}\""
+            Event::TimedOut => {
+                critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded")
+            }
+            Event::Failed { reason: error, .. } => critical(format!(
+                "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing: {error}\""
             )),
             _ => critical("rpc error: code = Unavailable desc = the server has hung up"),
         }
@@ -149,56 +154,56 @@ impl Talk for GrpcHealth {
 }
 
 struct H2Ping {
-    place: Place,
-    inbox: Vec<u8>,
+    destination: Endpoint,
+    input: Vec<u8>,
 }
 
 const PING: u8 = 6;
 
-impl Talk for H2Ping {
-    fn go_on(&mut self, event: Event<'_>) -> Step {
+impl ProbeProtocol for H2Ping {
+    fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
-            Event::Begins => Step::Connect(self.place.clone()),
+            Event::Started => Step::Connect(self.destination.clone()),
             Event::Connected => {
                 let mut out = PREFACE.to_vec();
                 put_settings(&mut out, &[]);
-                put_head(&mut out, 8, PING, 0, 0);
+                put_frame_header(&mut out, 8, PING, 0, 0);
                 out.extend_from_slice(b"quorate!");
-                Step::Say(out)
+                Step::Send(out)
             }
-            Event::Heard(bytes) => {
-                self.inbox.extend_from_slice(bytes);
-                let inbox = std::mem::take(&mut self.inbox);
-                let mut rest = &inbox[..];
+            Event::Received(bytes) => {
+                self.input.extend_from_slice(bytes);
+                let input = std::mem::take(&mut self.input);
+                let mut rest = &input[..];
                 loop {
-                    match take_frame(rest) {
-                        Err(why) => return critical(format!("HTTP2 ping failed: {why}")),
-                        Ok(Some(found)) if found.kind == PING && found.flags & frame::ACK != 0 => {
+                    match parse_frame(rest) {
+                        Err(error) => return critical(format!("HTTP2 ping failed: {error}")),
+                        Ok(Some(frame)) if frame.kind == PING && frame.flags & frame::ACK != 0 => {
                             return Step::Done(PASSING, "HTTP2 ping was successful".into());
                         }
-                        Ok(Some(found)) => rest = &rest[frame::HEAD + found.body.len()..],
+                        Ok(Some(frame)) => rest = &rest[frame::HEADER_BYTES + frame.body.len()..],
                         Ok(None) => break,
                     }
                 }
-                self.inbox = rest.to_vec();
-                Step::Listen
+                self.input = rest.to_vec();
+                Step::Receive
             }
-            Event::Failed { why, .. } => {
-                let Place { host, port, .. } = &self.place;
-                critical(format!("Failed to dial to {host}:{port}: {why}"))
+            Event::Failed { reason: error, .. } => {
+                let Endpoint { host, port, .. } = &self.destination;
+                critical(format!("Failed to dial to {host}:{port}: {error}"))
             }
-            Event::Silence => critical("HTTP2 ping failed: context deadline exceeded"),
+            Event::TimedOut => critical("HTTP2 ping failed: context deadline exceeded"),
             _ => critical("HTTP2 ping failed: the server has hung up"),
         }
     }
 }
 
-struct Script(Vec<String>);
+struct ScriptProbe(Vec<String>);
 
-impl Talk for Script {
-    fn go_on(&mut self, event: Event<'_>) -> Step {
+impl ProbeProtocol for ScriptProbe {
+    fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
-            Event::Begins => Step::Run(std::mem::take(&mut self.0)),
+            Event::Started => Step::Exec(std::mem::take(&mut self.0)),
             Event::Exited(code, output) => {
                 let status = match code {
                     Some(0) => PASSING,
@@ -207,7 +212,7 @@ impl Talk for Script {
                 };
                 Step::Done(status, tail(output))
             }
-            Event::Failed { why, .. } => critical(why),
+            Event::Failed { reason: error, .. } => critical(error),
             _ => critical("Timed out running check"),
         }
     }
@@ -219,9 +224,11 @@ mod tests {
 
     #[test]
     fn a_grpc_check_stops_reading_an_endless_message() {
-        let mut check = Protocol { kind: "grpc".into(), ..Protocol::default() }.talk();
-        check.go_on(Event::Connected);
-        let data = [&quorate_wire::http2::head(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]].concat();
-        assert!((0..10).any(|_| !matches!(check.go_on(Event::Heard(&data)), Step::Listen | Step::Say(_))));
+        let mut check = Protocol { kind: "grpc".into(), ..Protocol::default() }.new_exchange();
+        check.on_event(Event::Connected);
+        let data = [&quorate_wire::http2::frame_header(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]].concat();
+        assert!(
+            (0..10).any(|_| !matches!(check.on_event(Event::Received(&data)), Step::Receive | Step::Send(_)))
+        );
     }
 }

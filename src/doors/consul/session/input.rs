@@ -2,107 +2,111 @@
 
 use quorate_base::Nanos;
 use quorate_base::planted::{self, Bug};
-use quorate_door::{Answer, Cx, Level, Outcome, Stop, Taken};
-use quorate_wire::gzip::Press;
-use quorate_wire::http1::{EMPTY_HEADERS, Front, take_head};
+use quorate_door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
+use quorate_wire::gzip::Compressor;
+use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, take_head};
 use quorate_wire::pattern;
 
 use super::{Pending, READ_TIMEOUT, Session, forward};
 use crate::archive::restore::UploadHead;
-use crate::config::Guard;
-use crate::lane::Lane;
-use crate::long::LongResponse;
-use crate::ops::Applied;
+use crate::blocking_queries::SharedResult;
+use crate::config::AclMode;
+use crate::edge::EdgeState;
+use crate::error::{ApiError, LEADERSHIP_LOST, NO_LEADER};
+use crate::long_response::LongResponse;
+use crate::ops::ApplyResult;
 use crate::progress::Progress;
-use crate::refusal::{LEADERSHIP_LOST, NO_LEADER, Refused};
 use crate::reply::Reply;
 use crate::request::{Request, Via, is_cross_site};
-use crate::waits::SharedResult;
 use crate::{log_tail, operator, routes};
 
 /// The largest request body. It fits a transaction with a maximal value in base64.
 pub const BODY_MAX: usize = 1 << 20;
 
 /// The start of a snapshot upload, the only request whose body is unbounded.
-const ARCHIVE: &[u8] = b"PUT /v1/snapshot";
-pub const CROSS_SITE: &str =
+const SNAPSHOT_UPLOAD_PREFIX: &[u8] = b"PUT /v1/snapshot";
+pub const CROSS_SITE_ERROR: &str =
     "requests from web pages of other hosts are refused; enable ACLs (--consul-acl) and send a token";
 
 impl Session {
-    pub(crate) fn on_bytes(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, bytes: &[u8]) -> Taken {
+    pub(crate) fn on_bytes(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
             if let Pending::Restoring(_) = self.pending
-                && let Some(stop) = self.take_archive(cx, &mut rest)
+                && let Some(stop) = self.feed_archive(cx, &mut rest)
             {
                 break stop;
             }
-            if cx.is_hanging_up() || !matches!(self.pending, Pending::Nothing) {
-                break Stop::Session;
+            if cx.is_closing() || !matches!(self.pending, Pending::Idle) {
+                break StopReason::SessionBusy;
             }
-            if !cx.admits() {
-                break Stop::Permits;
+            if !cx.can_admit() {
+                break StopReason::NoPermits;
             }
             let mut headers = EMPTY_HEADERS;
             let mut length = None;
-            let is_archive = rest.starts_with(ARCHIVE);
-            let front = if is_archive {
-                let (front, found) = take_head(&mut rest, &mut headers, cx.out());
-                length = found;
-                front
+            let is_archive = rest.starts_with(SNAPSHOT_UPLOAD_PREFIX);
+            let parsed = if is_archive {
+                let (parsed, content_length) = take_head(&mut rest, &mut headers, cx.out());
+                length = content_length;
+                parsed
             } else {
                 self.requests.take(&mut rest, &mut headers, BODY_MAX, cx.out())
             };
-            match front {
-                Front::Need(bytes) => {
-                    if !rest.is_empty() && self.since == Nanos(0) {
-                        self.since = cx.now;
-                        cx.alarm(cx.now.plus(READ_TIMEOUT));
+            match parsed {
+                ParseResult::Incomplete(bytes) => {
+                    if !rest.is_empty() && self.request_started_at == Nanos(0) {
+                        self.request_started_at = cx.now;
+                        cx.set_alarm(cx.now.plus(READ_TIMEOUT));
                     }
-                    break Stop::Frame(bytes);
+                    break StopReason::NeedBytes(bytes);
                 }
-                Front::Bad(status, text) => {
-                    self.closes = true;
-                    self.refuse(cx, &Refused::new(status, text));
+                ParseResult::Invalid(status, text) => {
+                    self.should_close = true;
+                    self.reject(cx, &ApiError::new(status, text));
                 }
-                Front::Whole(request) => {
-                    self.since = Nanos(0);
+                ParseResult::Complete(request) => {
+                    self.request_started_at = Nanos(0);
                     // Like Consul, this door does not offer keep-alive to HTTP/1.0 clients.
-                    let closes = request.closes || request.is_old;
-                    self.upload = is_archive.then_some(UploadHead { length, closes });
+                    let wants_close = request.should_close || request.is_http10;
+                    self.upload = is_archive.then_some(UploadHead { length, wants_close });
                     // If the upload fails early, close the connection, so that its body is not parsed as requests.
-                    self.closes = closes || is_archive;
-                    if self.guard == Guard::Off && self.from.is_loopback() && is_cross_site(request.headers) {
-                        self.refuse(cx, &Refused::new(403, CROSS_SITE));
+                    self.should_close = wants_close || is_archive;
+                    if self.acl_mode == AclMode::Off
+                        && self.remote_ip.is_loopback()
+                        && is_cross_site(request.headers)
+                    {
+                        self.reject(cx, &ApiError::new(403, CROSS_SITE_ERROR));
                         continue;
                     }
-                    match Request::new(request, self.from, cx.now, routes::find) {
-                        Ok(request) => self.route(lane, cx, request.into()),
-                        Err(refused) => self.refuse(cx, &refused),
+                    match Request::new(request, self.remote_ip, cx.now, routes::find) {
+                        Ok(request) => self.route(edge, cx, request.into()),
+                        Err(error) => self.reject(cx, &error),
                     }
                 }
             }
         };
-        Taken { bytes: bytes.len() - rest.len(), stop }
+        Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    fn route(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, mut request: Box<Request>) {
+    fn route(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, mut request: Box<Request>) {
         self.has_sent_token = !request.token.is_empty();
-        // An agent has a default token of its own.
-        if self.guard != Guard::Off && request.token.is_empty() && request.via == Via::Direct {
-            request.token = lane.config.secrets.default.get();
+        // The default token applies only to direct requests, because a client agent has its own.
+        if self.acl_mode != AclMode::Off && request.token.is_empty() && request.via == Via::Direct {
+            request.token = edge.config.secrets.default.get();
         }
-        match forward::destination(cx, &request, &lane.config.datacenters) {
-            Some(to) => self.forward(lane, cx, request, &to),
-            None => self.begin(lane, cx, request),
+        match forward::destination(cx, &request, &edge.config.datacenters) {
+            Some(datacenter) => self.forward(edge, cx, request, &datacenter),
+            None => self.dispatch(edge, cx, request),
         }
     }
 
-    /// Continues a TTL check update after its round. The timer reset reaches the leader before this read does.
+    /// Continues a TTL check update after its timer reset was sent. The reset reaches the leader before this read does.
     pub(crate) fn on_refresh(&mut self, cx: &mut Cx<'_>) {
-        let level = if planted::is(Bug::RefreshHere) { Level::Local } else { Level::Linearizable };
+        let consistency =
+            if planted::is(Bug::RefreshHere) { Consistency::Local } else { Consistency::Linearizable };
         match std::mem::take(&mut self.pending) {
-            Pending::Refresh(request) => self.read_state(cx, request, level),
+            Pending::Refresh(request) => self.read_state(cx, request, consistency),
             other => self.pending = other,
         }
     }
@@ -110,96 +114,111 @@ impl Session {
     /// Responds to a pending session renewal.
     pub(crate) fn on_renewed(&mut self, cx: &mut Cx<'_>, reply: &Reply) {
         if let Pending::Renewal(request) = std::mem::take(&mut self.pending) {
-            self.respond(cx, &request, reply, &mut Press::default());
+            self.respond(cx, &request, reply, &mut Compressor::default());
         }
     }
 
-    pub(crate) fn on_answer(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, answer: Answer<'_>) {
+    pub(crate) fn on_read_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, response: ReadResult<'_>) {
         let Pending::State(mut request) = std::mem::take(&mut self.pending) else { return };
-        if let Answer::Changed(verdict) = answer {
+        if let ReadResult::MemberChange(verdict) = response {
             let mut reply = Reply::default();
-            let result = operator::changed(&request, verdict, &mut reply).map(|()| Progress::Done);
-            return self.finish(lane, cx, request, reply, result);
+            let result =
+                operator::respond_member_change(&request, verdict, &mut reply).map(|()| Progress::Done);
+            return self.finish(edge, cx, request, reply, result);
         }
-        let Answer::Catalog(state) = answer else {
-            request.touched = 0; // The next leader has not received the timer reset.
-            return self.hold(cx, request);
+        let ReadResult::CatalogView(state) = response else {
+            request.reset_timer = 0; // The next leader has not received the timer reset.
+            return self.wait_for_leader(cx, request);
         };
-        let built = pattern::built();
-        self.run_handler(lane, cx, request, Some(state));
+        let compiled_count = pattern::compile_count();
+        self.run_handler(edge, cx, request, Some(state));
         // Compiling a regular expression can take a whole turn.
-        cx.spend((pattern::built() - built) * quorate_base::work::TURN);
+        cx.spend((pattern::compile_count() - compiled_count) * quorate_base::work::TURN_BUDGET);
     }
 
     /// Delivers a group's result to this connection's blocking query.
-    pub(crate) fn on_result(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, group: u32, result: &SharedResult) {
-        if !matches!(self.pending, Pending::Blocked(of, _) if of == group) {
+    pub(crate) fn on_group_result(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        group: u32,
+        result: &SharedResult,
+    ) {
+        if !matches!(self.pending, Pending::Blocked(own_group, _) if own_group == group) {
             return;
         }
-        cx.alarm(Nanos::MAX);
+        cx.set_alarm(Nanos::MAX);
         match result {
-            SharedResult::Response(response) => self.copy(cx, response.clone(), 0),
+            SharedResult::Response(response) => self.send_shared(cx, response.clone(), 0),
             SharedResult::State(request, state) => {
-                self.begin_long(lane, cx, LongResponse::new(request.clone(), state.clone(), cx.now).into());
+                self.queue_long_response(
+                    edge,
+                    cx,
+                    LongResponse::new(request.clone(), state.clone(), cx.now).into(),
+                );
             }
         }
     }
 
-    pub(crate) fn on_outcome(&mut self, lane: &mut Lane, cx: &mut Cx<'_>, outcome: Outcome<'_>) {
+    pub(crate) fn on_outcome(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, outcome: Outcome<'_>) {
         let (request, finish) = match std::mem::take(&mut self.pending) {
             Pending::Outcome(request, finish) => (request, finish),
-            Pending::Staged(restore) => return self.on_staged(lane, cx, restore, outcome),
+            Pending::Staged(restore) => return self.on_staged(edge, cx, restore, outcome),
             _ => return,
         };
         let mut reply = Reply::default();
         let result = match outcome {
             Outcome::Done { reply: bytes, .. } => {
-                Applied::open(bytes).and_then(|applied| finish(&request, &applied, &mut reply))
+                ApplyResult::decode(bytes).and_then(|applied| finish(&request, &applied, &mut reply))
             }
-            Outcome::Unknown if planted::is(Bug::LostIsUndone) => Err(Refused::new(500, NO_LEADER)),
-            Outcome::Unknown => Err(Refused::new(500, LEADERSHIP_LOST)),
+            Outcome::Unknown if planted::is(Bug::LostIsUndone) => Err(ApiError::new(500, NO_LEADER)),
+            Outcome::Unknown => Err(ApiError::new(500, LEADERSHIP_LOST)),
         };
-        result.err().into_iter().for_each(|refused| reply.refuse(refused));
-        self.respond(cx, &request, &reply, &mut lane.press);
+        result.err().into_iter().for_each(|error| reply.set_error(error));
+        self.respond(cx, &request, &reply, &mut edge.compressor);
     }
 
-    pub(crate) fn on_alarm(&mut self, lane: &mut Lane, cx: &mut Cx<'_>) {
+    pub(crate) fn on_alarm(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>) {
         match std::mem::take(&mut self.pending) {
-            Pending::Held(request) => self.begin(lane, cx, request),
-            Pending::Blocked(group, until) if cx.now >= until => {
-                let Some(request) = lane.waits.leave(group, cx.conn) else { return };
-                self.begin(lane, cx, Request { is_due: true, since: cx.now, ..request }.into());
+            Pending::Leader(request) => self.dispatch(edge, cx, request),
+            Pending::Blocked(group, deadline) if cx.now >= deadline => {
+                let Some(request) = edge.blocking_queries.leave(group, cx.conn) else { return };
+                self.dispatch(
+                    edge,
+                    cx,
+                    Request { is_wait_over: true, received_at: cx.now, ..request }.into(),
+                );
             }
-            Pending::Copied(response, from) => self.copy(cx, response, from),
-            Pending::Forwarded(waiting) => self.await_forwarded(lane, cx, waiting),
-            Pending::LongResponse(long) => self.begin_long(lane, cx, long),
-            Pending::Nothing if self.since > Nanos(0) => {
-                let until = self.since.plus(READ_TIMEOUT);
-                if cx.now < until {
-                    return cx.alarm(until);
+            Pending::SharedResponse(response, offset) => self.send_shared(cx, response, offset),
+            Pending::Forwarded(forwarded) => self.await_forwarded(edge, cx, forwarded),
+            Pending::LongResponse(long_response) => self.queue_long_response(edge, cx, long_response),
+            Pending::Idle if self.request_started_at > Nanos(0) => {
+                let deadline = self.request_started_at.plus(READ_TIMEOUT);
+                if cx.now < deadline {
+                    return cx.set_alarm(deadline);
                 }
-                self.closes = true;
-                self.refuse(cx, &Refused::early(408, "timed out waiting for the rest of the request"));
+                self.should_close = true;
+                self.reject(cx, &ApiError::unrouted(408, "timed out waiting for the rest of the request"));
             }
             Pending::Restoring(restore) => self.check_upload_progress(cx, restore),
-            Pending::Lines(mut monitor) => {
+            Pending::LogStream(mut tail) => {
                 let unread = cx.out_len();
-                monitor.poll(unread, cx.out());
-                cx.alarm(cx.now.plus(log_tail::PAUSE));
-                self.pending = Pending::Lines(monitor);
+                tail.poll(unread, cx.out());
+                cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL));
+                self.pending = Pending::LogStream(tail);
             }
-            Pending::Repeat(request) if cx.out_len() == 0 => self.read_state(cx, request, Level::Local),
+            Pending::Repeat(request) if cx.out_len() == 0 => self.read_state(cx, request, Consistency::Local),
             Pending::Repeat(request) => {
                 self.pending = Pending::Repeat(request);
-                cx.alarm(cx.now.plus(log_tail::PAUSE)); // The client has not read the previous part yet.
+                cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL)); // The client has not read the previous part yet.
             }
             other => self.pending = other,
         }
     }
 
-    pub(crate) fn on_serving(&mut self, lane: &mut Lane, cx: &mut Cx<'_>) {
-        if cx.serving && matches!(self.pending, Pending::Held(_)) {
-            self.on_alarm(lane, cx);
+    pub(crate) fn on_serving_changed(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>) {
+        if cx.is_serving && matches!(self.pending, Pending::Leader(_)) {
+            self.on_alarm(edge, cx);
         }
     }
 }

@@ -5,48 +5,49 @@ mod forward;
 mod input;
 mod upload;
 
-pub use input::{BODY_MAX, CROSS_SITE};
+pub use input::{BODY_MAX, CROSS_SITE_ERROR};
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_door::watch::UNREAD_MAX;
-use quorate_door::{Cx, Numbered, Revoked, Usage};
-use quorate_wire::gzip::Press;
-use quorate_wire::http1::{Requests, put_close};
+use quorate_door::watch::UNSENT_BYTES_MAX;
+use quorate_door::{Cx, HasDoorId, RevokedViews, Usage};
+use quorate_wire::gzip::Compressor;
+use quorate_wire::http1::{RequestReader, insert_close_header};
 
 use crate::archive::restore::{Restore, UploadHead};
-use crate::config::Guard;
-use crate::datacenters::Ticket;
+use crate::blocking_queries::BlockingQueries;
+use crate::config::AclMode;
+use crate::datacenters::CallHandle;
+use crate::error::ApiError;
 use crate::log_tail::LogTail;
-use crate::long::LongResponse;
-use crate::ops::Finish;
-use crate::refusal::Refused;
+use crate::long_response::LongResponse;
+use crate::ops::RespondFn;
 use crate::reply::{NodeStatus, Reply};
 use crate::request::Request;
-use crate::waits::Waits;
 
 /// The time allowed for receiving a request. A snapshot upload must make progress in each such period.
 const READ_TIMEOUT: Nanos = Nanos(30_000_000_000);
 
-/// How often a slow reader of a shared response is measured again. Its share grows as the other readers finish.
-const SHARE_CHECK: Nanos = Nanos(250_000_000);
+/// How often the memory use of a slow reader of a shared response is recomputed. Its share of the buffer grows as the other
+/// readers finish.
+const SHARE_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
 
 /// One HTTP connection, which handles its requests in order. Consul's lock sessions are in `sessions`.
 pub struct Session {
-    pub(crate) from: IpAddr,
-    guard: Guard,
+    pub(crate) remote_ip: IpAddr,
+    acl_mode: AclMode,
     /// The current request has a token of its own, and not the default one.
     has_sent_token: bool,
-    requests: Requests,
+    requests: RequestReader,
     pending: Pending,
     /// The connection closes after the current response.
-    closes: bool,
-    /// An endless response has started.
-    streams: bool,
+    should_close: bool,
+    /// Whether a streaming response has started.
+    is_streaming: bool,
     /// When the first bytes of an incomplete request arrived, or 0.
-    since: Nanos,
+    request_started_at: Nanos,
     /// Set if the request's body is a snapshot that has not been read yet.
     upload: Option<UploadHead>,
 }
@@ -55,13 +56,13 @@ pub struct Session {
 #[derive(Default)]
 enum Pending {
     #[default]
-    Nothing,
+    Idle,
     /// Waiting for a leader.
-    Held(Box<Request>),
+    Leader(Box<Request>),
     /// Waiting for a read of the catalog, or for the verdict on a membership change.
     State(Box<Request>),
     /// Waiting for a write to be applied.
-    Outcome(Box<Request>, Finish),
+    Outcome(Box<Request>, RespondFn),
     /// Waiting for a batch of session renewals.
     Renewal(Box<Request>),
     /// Waiting for the next round of TTL check updates.
@@ -71,24 +72,34 @@ enum Pending {
     /// Writing a long response in parts, as the client reads them.
     LongResponse(Box<LongResponse>),
     /// Sending a shared response, with the number of bytes sent so far.
-    Copied(Arc<Vec<u8>>, usize),
+    SharedResponse(Arc<Vec<u8>>, usize),
     /// Waiting for more bytes of a snapshot.
     Restoring(Box<Restore>),
     /// Waiting for a slice of a snapshot to be applied.
     Staged(Box<Restore>),
     /// Streaming log lines until the client disconnects.
-    Lines(Box<LogTail>),
-    /// Waiting to send the next part of an endless response.
+    LogStream(Box<LogTail>),
+    /// Waiting to send the next part of a streaming response.
     Repeat(Box<Request>),
-    /// Waiting for another datacenter, with the reply to send if it does not answer.
-    Forwarded(Box<(Ticket, Request, Reply)>),
+    /// Waiting for a remote datacenter. Holds the fallback reply to send if no response arrives.
+    Forwarded(Box<(CallHandle, Request, Reply)>),
 }
 
 impl Session {
-    pub fn new(from: IpAddr, guard: Guard) -> Session {
-        let (requests, pending) = (Requests::default(), Pending::Nothing);
-        let (closes, streams, since, upload) = (false, false, Nanos(0), None);
-        Session { from, guard, has_sent_token: false, requests, pending, closes, streams, since, upload }
+    pub fn new(remote_ip: IpAddr, acl_mode: AclMode) -> Session {
+        let (requests, pending) = (RequestReader::default(), Pending::Idle);
+        let (should_close, is_streaming, request_started_at, upload) = (false, false, Nanos(0), None);
+        Session {
+            remote_ip,
+            acl_mode,
+            has_sent_token: false,
+            requests,
+            pending,
+            should_close,
+            is_streaming,
+            request_started_at,
+            upload,
+        }
     }
 
     /// Whether a blocking query is waiting on this connection.
@@ -96,92 +107,99 @@ impl Session {
         matches!(self.pending, Pending::Blocked(..))
     }
 
-    pub(crate) fn usage(&self, waits: &Waits) -> Usage {
+    pub(crate) fn usage(&self, blocking_queries: &BlockingQueries) -> Usage {
         let (request, responses) = match &self.pending {
-            Pending::Nothing | Pending::Lines(_) | Pending::Blocked(..) => (0, 0),
-            Pending::Held(request)
+            Pending::Idle | Pending::LogStream(_) | Pending::Blocked(..) => (0, 0),
+            Pending::Leader(request)
             | Pending::State(request)
             | Pending::Outcome(request, _)
             | Pending::Renewal(request)
             | Pending::Refresh(request)
-            | Pending::Repeat(request) => (request.memory(), 0),
-            Pending::LongResponse(long) => (long.request.memory(), long.reply.memory()),
-            Pending::Copied(response, _) => (0, response.capacity() / Arc::strong_count(response)),
+            | Pending::Repeat(request) => (request.memory_bytes(), 0),
+            Pending::LongResponse(long_response) => {
+                (long_response.request.memory_bytes(), long_response.reply.memory_bytes())
+            }
+            Pending::SharedResponse(response, _) => (0, response.capacity() / Arc::strong_count(response)),
             Pending::Restoring(restore) | Pending::Staged(restore) => {
-                (restore.request.memory() + restore.reader.memory(), 0)
+                (restore.request.memory_bytes() + restore.reader.memory_bytes(), 0)
             }
             // The call to the other datacenter has a copy of the request.
-            Pending::Forwarded(waiting) => (2 * waiting.1.memory(), waiting.2.memory()),
+            Pending::Forwarded(forwarded) => (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes()),
         };
-        let parked = self.group().map_or(0, |group| waits.memory(group));
-        Usage { requests: request + self.requests.memory(), responses, watches: 0, parked }
+        let parked = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
+        Usage {
+            requests: request + self.requests.memory_bytes(),
+            responses,
+            watches: 0,
+            blocking_queries: parked,
+        }
     }
 
-    pub(crate) fn holds(&self, pictures: &Revoked) -> bool {
-        matches!(&self.pending, Pending::LongResponse(long) if pictures.contains(&long.state))
+    pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
+        matches!(&self.pending, Pending::LongResponse(response) if revoked.contains(&response.state))
     }
 
-    fn respond(&mut self, cx: &mut Cx<'_>, request: &Request, reply: &Reply, press: &mut Press) {
+    fn respond(&mut self, cx: &mut Cx<'_>, request: &Request, reply: &Reply, compressor: &mut Compressor) {
         let now = cx.now;
-        let (out, standing) = cx.out_and_standing();
+        let (out, cluster_view) = cx.out_and_cluster_view();
         let start = out.len();
-        reply.write(request, NodeStatus { standing, now, guard: self.guard }, press, out);
-        self.announce_close(out, start);
-        self.end(cx);
+        reply.write(request, NodeStatus { cluster_view, now, acl_mode: self.acl_mode }, compressor, out);
+        self.add_close_header(out, start);
+        self.finish_request(cx);
     }
 
-    pub fn refuse(&mut self, cx: &mut Cx<'_>, refused: &Refused) {
-        if self.streams {
-            return cx.hang_up("a streaming response failed");
+    pub fn reject(&mut self, cx: &mut Cx<'_>, error: &ApiError) {
+        if self.is_streaming {
+            return cx.close("a streaming response failed");
         }
         let start = cx.out().len();
-        refused.write(self.guard, cx.out());
-        self.announce_close(cx.out(), start);
-        self.end(cx);
+        error.write(self.acl_mode, cx.out());
+        self.add_close_header(cx.out(), start);
+        self.finish_request(cx);
     }
 
     /// Adds `Connection: close` to the response at `start` if the connection will close.
-    fn announce_close(&self, out: &mut Vec<u8>, start: usize) {
-        if self.closes {
-            put_close(out, start);
+    fn add_close_header(&self, out: &mut Vec<u8>, start: usize) {
+        if self.should_close {
+            insert_close_header(out, start);
         }
     }
 
     /// Sends an error and closes the connection.
-    pub fn refuse_all(&mut self, cx: &mut Cx<'_>, refused: &Refused) {
-        self.closes = true;
-        self.refuse(cx, refused);
+    pub fn reject_and_close(&mut self, cx: &mut Cx<'_>, error: &ApiError) {
+        self.should_close = true;
+        self.reject(cx, error);
     }
 
     /// Ends the request after its whole response has been written.
-    fn end(&mut self, cx: &mut Cx<'_>) {
-        cx.alarm(Nanos::MAX);
-        self.pending = Pending::Nothing;
-        if self.closes {
-            cx.hang_up("the client requested to close the connection");
+    fn finish_request(&mut self, cx: &mut Cx<'_>) {
+        cx.set_alarm(Nanos::MAX);
+        self.pending = Pending::Idle;
+        if self.should_close {
+            cx.close("the client requested to close the connection");
         }
     }
 
     /// Sends as much of a shared response as the output buffer's limit allows.
-    fn copy(&mut self, cx: &mut Cx<'_>, response: Arc<Vec<u8>>, from: usize) {
-        let end = response.len().min(from + UNREAD_MAX.saturating_sub(cx.out_len()));
+    fn send_shared(&mut self, cx: &mut Cx<'_>, response: Arc<Vec<u8>>, offset: usize) {
+        let end = response.len().min(offset + UNSENT_BYTES_MAX.saturating_sub(cx.out_len()));
         let start = cx.out().len();
-        cx.out().extend_from_slice(&response[from..end]);
-        if from == 0 {
-            self.announce_close(cx.out(), start);
+        cx.out().extend_from_slice(&response[offset..end]);
+        if offset == 0 {
+            self.add_close_header(cx.out(), start);
         }
         if end == response.len() {
-            return self.end(cx);
+            return self.finish_request(cx);
         }
-        cx.alarm_when_read();
-        cx.alarm(cx.now.plus(SHARE_CHECK));
-        self.pending = Pending::Copied(response, end);
+        cx.alarm_when_drained();
+        cx.set_alarm(cx.now.plus(SHARE_CHECK_INTERVAL));
+        self.pending = Pending::SharedResponse(response, end);
     }
 
     /// The id of this connection's snapshot upload, if the catalog holds staged records for it.
-    pub fn staged(&self) -> Option<u64> {
+    pub fn staging_id(&self) -> Option<u64> {
         if let Pending::Restoring(restore) | Pending::Staged(restore) = &self.pending {
-            restore.staged()
+            restore.staging_id()
         } else {
             None
         }
@@ -193,6 +211,6 @@ impl Session {
     }
 }
 
-impl Numbered for Session {
-    const DOOR: u32 = 3;
+impl HasDoorId for Session {
+    const DOOR_ID: u32 = 3;
 }

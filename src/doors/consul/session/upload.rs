@@ -1,30 +1,30 @@
 //! Receives a snapshot upload and submits its slices to the log, one at a time.
 
-use quorate_door::{Cx, Outcome, Stop};
-use quorate_realms::catalog::fields::PutFields;
-use quorate_realms::catalog::ops::{GIVEN_UP, NOT_DONE, RESTORE, STAGE};
-use quorate_realms::catalog::restore::put_stage;
+use quorate_door::{Cx, Outcome, StopReason};
+use quorate_realms::catalog::fields::FieldWriter;
+use quorate_realms::catalog::ops::{ABORT_RESTORE, CONDITION_FAILED, RESTORE, STAGE_RESTORE};
+use quorate_realms::catalog::restore::encode_stage_restore;
 use quorate_realms::reply;
 
 use super::{Pending, READ_TIMEOUT, Session};
-use crate::archive::restore::{Next, Restore};
-use crate::lane::Lane;
-use crate::ops::write;
-use crate::refusal::{LEADERSHIP_LOST, Refused};
+use crate::archive::restore::{Restore, RestoreStep};
+use crate::edge::EdgeState;
+use crate::error::{ApiError, LEADERSHIP_LOST};
+use crate::ops::catalog_write;
 use crate::reply::Reply;
 
 /// An upload must deliver this many bytes in every `READ_TIMEOUT`.
 const PROGRESS_MIN: usize = 64 << 10;
 
 impl Session {
-    /// Continues with the input that is already buffered. Further input goes to `take_archive`.
-    pub(super) fn begin_archive(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
+    /// Continues with the input that is already buffered. Further input goes to `feed_archive`.
+    pub(super) fn continue_upload(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
         self.pending = Pending::Restoring(restore);
-        self.take_archive(cx, &mut &[][..]);
+        self.feed_archive(cx, &mut &[][..]);
     }
 
     /// Consumes bytes of an archive. Returns `None` when the upload is over and other requests may follow.
-    pub(super) fn take_archive(&mut self, cx: &mut Cx<'_>, rest: &mut &[u8]) -> Option<Stop> {
+    pub(super) fn feed_archive(&mut self, cx: &mut Cx<'_>, rest: &mut &[u8]) -> Option<StopReason> {
         let mut restore = match std::mem::take(&mut self.pending) {
             Pending::Restoring(restore) => restore,
             other => {
@@ -33,91 +33,98 @@ impl Session {
             }
         };
         let mut submit = |kind, put: &dyn Fn(&mut Vec<u8>)| {
-            cx.write(&write(kind), 0, |out| put(out));
-            Some(Stop::Session)
+            cx.write(&catalog_write(kind), 0, |out| put(out));
+            Some(StopReason::SessionBusy)
         };
-        let (id, nth, there) = (restore.id, restore.nth, rest.len());
-        let next = restore.next(rest);
-        restore.taken += there - rest.len();
-        let stop = match next {
-            Ok(Next::Bytes) => {
-                restore.received = restore.taken + rest.len();
-                if restore.checked.is_none() {
-                    restore.checked = Some(restore.received);
-                    cx.alarm(cx.now.plus(READ_TIMEOUT));
+        let (id, slice_index, input_len) = (restore.id, restore.slice_count, rest.len());
+        let step = restore.next_step(rest);
+        restore.consumed_bytes += input_len - rest.len();
+        let stop = match step {
+            Ok(RestoreStep::NeedInput) => {
+                restore.received_bytes = restore.consumed_bytes + rest.len();
+                if restore.last_checked_bytes.is_none() {
+                    restore.last_checked_bytes = Some(restore.received_bytes);
+                    cx.set_alarm(cx.now.plus(READ_TIMEOUT));
                 }
                 self.pending = Pending::Restoring(restore);
-                return Some(Stop::Frame(rest.len() + 1));
+                return Some(StopReason::NeedBytes(rest.len() + 1));
             }
-            Ok(Next::Stage(ops)) => submit(STAGE, &|out| put_stage(out, id, nth, &ops)),
+            Ok(RestoreStep::Stage(ops)) => {
+                submit(STAGE_RESTORE, &|out| encode_stage_restore(out, id, slice_index, &ops))
+            }
             // Do not replace the catalog with an empty archive.
-            Ok(Next::Replace) if nth == 0 => {
-                self.closes = restore.closes;
-                self.refuse(cx, &Refused::new(500, "the snapshot has no records"));
+            Ok(RestoreStep::Replace) if slice_index == 0 => {
+                self.should_close = restore.wants_close;
+                self.reject(cx, &ApiError::new(500, "the snapshot has no records"));
                 return None;
             }
-            Ok(Next::Replace) => {
+            Ok(RestoreStep::Replace) => {
                 restore.is_last = true;
-                let last = restore.reader.importer.last_index;
-                submit(RESTORE, &|out| [id, last].iter().for_each(|number| out.put_number(*number)))
+                let last_index = restore.reader.importer.last_index;
+                submit(RESTORE, &|out| [id, last_index].iter().for_each(|number| out.put_number(*number)))
             }
-            Err(why) => {
-                self.closes = true; // The rest of the body will not be read.
-                self.abort_upload(cx, &restore, Refused::new(500, why));
-                return Some(Stop::Session);
+            Err(error) => {
+                self.should_close = true; // The rest of the body will not be read.
+                self.abort_upload(cx, &restore, ApiError::new(500, error));
+                return Some(StopReason::SessionBusy);
             }
         };
-        if restore.is_whole {
-            self.closes = restore.closes;
+        if restore.is_complete {
+            self.should_close = restore.wants_close;
         }
-        restore.checked = None;
-        restore.nth += 1;
+        restore.last_checked_bytes = None;
+        restore.slice_count += 1;
         self.pending = Pending::Staged(restore);
         stop
     }
 
     /// Responds with an error and discards the staged records.
-    fn abort_upload(&mut self, cx: &mut Cx<'_>, restore: &Restore, why: Refused) {
-        if let Some(id) = restore.staged() {
-            cx.write(&write(STAGE), 0, |out| put_stage(out, id, GIVEN_UP, &[]));
+    fn abort_upload(&mut self, cx: &mut Cx<'_>, restore: &Restore, error: ApiError) {
+        if let Some(id) = restore.staging_id() {
+            cx.write(&catalog_write(STAGE_RESTORE), 0, |out| {
+                encode_stage_restore(out, id, ABORT_RESTORE, &[])
+            });
         }
-        self.refuse(cx, &why);
+        self.reject(cx, &error);
     }
 
     /// Aborts an upload that is too slow, because it would hold up other restores.
     pub(super) fn check_upload_progress(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
-        if restore.checked.is_some_and(|checked| restore.received < checked + PROGRESS_MIN) {
+        if restore
+            .last_checked_bytes
+            .is_some_and(|last_checked| restore.received_bytes < last_checked + PROGRESS_MIN)
+        {
             return self.abort_upload(
                 cx,
                 &restore,
-                Refused::new(408, "timed out waiting for the rest of the snapshot"),
+                ApiError::new(408, "timed out waiting for the rest of the snapshot"),
             );
         }
-        restore.checked = Some(restore.received);
-        cx.alarm(cx.now.plus(READ_TIMEOUT));
+        restore.last_checked_bytes = Some(restore.received_bytes);
+        cx.set_alarm(cx.now.plus(READ_TIMEOUT));
         self.pending = Pending::Restoring(restore);
     }
 
     /// Handles the outcome of a staged slice or of the final replacement.
     pub(super) fn on_staged(
         &mut self,
-        lane: &mut Lane,
+        edge: &mut EdgeState,
         cx: &mut Cx<'_>,
         restore: Box<Restore>,
         outcome: Outcome<'_>,
     ) {
-        let found = match outcome {
+        let result = match outcome {
             Outcome::Done { mut reply, .. } => {
-                reply::Reply::take(&mut reply).map(|reply| (reply.status, reply.flags))
+                reply::Reply::decode(&mut reply).map(|reply| (reply.status, reply.flags))
             }
             Outcome::Unknown => None,
         };
-        let why: String = match found {
-            Some((reply::Status::Ok, flags)) if flags & NOT_DONE == 0 => {
+        let error: String = match result {
+            Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
                 if restore.is_last {
-                    return self.respond(cx, &restore.request, &Reply::default(), &mut lane.press);
+                    return self.respond(cx, &restore.request, &Reply::default(), &mut edge.compressor);
                 }
-                return self.begin_archive(cx, restore);
+                return self.continue_upload(cx, restore);
             }
             Some((reply::Status::Ok | reply::Status::Malformed, _)) => {
                 "another client has started a restore; try again when it has finished".into()
@@ -125,6 +132,6 @@ impl Session {
             Some((status, _)) => status.to_string(),
             None => LEADERSHIP_LOST.into(),
         };
-        self.abort_upload(cx, &restore, Refused::new(500, why));
+        self.abort_upload(cx, &restore, ApiError::new(500, error));
     }
 }

@@ -6,12 +6,12 @@ use quorate_realms::reply::Status;
 use quorate_wire::hpack;
 
 /// The headers of every response: `:status 200` and `content-type: application/grpc`.
-pub const HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
-/// `grpc-status: 0`.
-pub const DONE: &[u8] = b"\x00\x0bgrpc-status\x010";
+pub const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
+/// The HPACK-encoded trailer `grpc-status: 0`.
+pub const OK_TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
 
 /// The size of a message prefix: a compression flag and a length.
-pub const PREFIX: usize = 5;
+pub const PREFIX_BYTES: usize = 5;
 
 /// gRPC status codes.
 pub mod code {
@@ -34,19 +34,19 @@ pub mod code {
 
 /// The status of a failed call. Clients compare the text byte by byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Rejection {
     pub code: u8,
     pub text: Cow<'static, str>,
 }
 
-pub fn refusal(code: u8, text: impl Into<Cow<'static, str>>) -> Refusal {
-    Refusal { code, text: text.into() }
+pub fn rpc_error(code: u8, text: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection { code, text: text.into() }
 }
 
 macro_rules! refusals {
     ($($name:ident $code:ident $text:literal)*) => {
-        $(pub const $name: Refusal =
-            Refusal { code: code::$code, text: Cow::Borrowed(concat!("etcdserver: ", $text)) };)*
+        $(pub const $name: Rejection =
+            Rejection { code: code::$code, text: Cow::Borrowed(concat!("etcdserver: ", $text)) };)*
     };
 }
 
@@ -61,15 +61,15 @@ refusals! {
     BAD_SORT INVALID_ARGUMENT "invalid sort option"
     TOO_LARGE INVALID_ARGUMENT "request is too large"
     COMPACTED OUT_OF_RANGE "mvcc: required revision has been compacted"
-    FUTURE OUT_OF_RANGE "mvcc: required revision is a future revision"
+    FUTURE_REVISION OUT_OF_RANGE "mvcc: required revision is a future revision"
     LEASE_TOO_LONG OUT_OF_RANGE "too large lease TTL"
     NO_SPACE RESOURCE_EXHAUSTED "mvcc: database space exceeded"
     LEASE_NOT_FOUND NOT_FOUND "requested lease not found"
     LEASE_EXISTS FAILED_PRECONDITION "lease already exists"
-    AUTH_OFF FAILED_PRECONDITION "authentication is not enabled"
+    AUTH_NOT_ENABLED FAILED_PRECONDITION "authentication is not enabled"
     AUTH_FAILED INVALID_ARGUMENT "authentication failed, invalid user ID or password"
     BAD_AUTH INVALID_ARGUMENT "invalid auth management"
-    AUTH_OLD INVALID_ARGUMENT "revision of auth store is old"
+    AUTH_OLD_REVISION INVALID_ARGUMENT "revision of auth store is old"
     BAD_TOKEN UNAUTHENTICATED "invalid auth token"
     DENIED PERMISSION_DENIED "permission denied"
     USER_EMPTY INVALID_ARGUMENT "user name is empty"
@@ -84,17 +84,17 @@ refusals! {
     NO_ROOT_USER FAILED_PRECONDITION "root user does not exist"
     NO_ROOT_ROLE FAILED_PRECONDITION "root user does not have root role"
     BAD_URLS INVALID_ARGUMENT "given member URLs are invalid"
-    NO_MEMBER NOT_FOUND "member not found"
+    MEMBER_NOT_FOUND NOT_FOUND "member not found"
     MEMBER_EXISTS FAILED_PRECONDITION "member ID already exist"
     URL_EXISTS FAILED_PRECONDITION "Peer URLs already exists"
     NOT_STARTED FAILED_PRECONDITION "re-configuration failed due to not enough started members"
     UNHEALTHY UNAVAILABLE "unhealthy cluster"
     NOT_A_LEARNER FAILED_PRECONDITION "can only promote a learner member"
-    LEARNER_LAGS FAILED_PRECONDITION "can only promote a learner member which is in sync with leader"
+    LEARNER_NOT_READY FAILED_PRECONDITION "can only promote a learner member which is in sync with leader"
     TOO_MANY_LEARNERS FAILED_PRECONDITION "too many learner members in cluster"
     NOT_LEADER FAILED_PRECONDITION "not leader"
     BAD_TRANSFEREE FAILED_PRECONDITION "bad leader transferee"
-    STILL_LEADS UNKNOWN "request timed out, leader transfer took too long"
+    LEADER_TRANSFER_TIMEOUT UNKNOWN "request timed out, leader transfer took too long"
     CORRUPT DATA_LOSS "corrupt cluster"
     BAD_TARGET INVALID_ARGUMENT "invalid downgrade target version"
     BAD_TARGET_FORMAT INVALID_ARGUMENT "wrong downgrade target version format"
@@ -104,30 +104,30 @@ refusals! {
 }
 
 /// The error for a gateway request with a client certificate, which does not authenticate such requests.
-pub const NAME_IGNORED: Refusal = Refusal {
+pub const COMMON_NAME_IGNORED: Rejection = Rejection {
     code: code::INVALID_ARGUMENT,
     text: Cow::Borrowed(
         "CommonName of client sending a request against gateway will be ignored and not used as expected",
     ),
 };
 
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
+impl From<Status> for Rejection {
+    fn from(status: Status) -> Rejection {
         match status {
             Status::KeyLength => EMPTY_KEY, // The door rejects overlong keys before the realm sees them.
             Status::KeyNotFound => KEY_NOT_FOUND,
-            Status::ValueGiven => VALUE_PROVIDED,
-            Status::LeaseGiven => LEASE_PROVIDED,
+            Status::ValueProvided => VALUE_PROVIDED,
+            Status::LeaseProvided => LEASE_PROVIDED,
             Status::TooManyOps => TOO_MANY_OPS,
             Status::DuplicateKey => DUPLICATE_KEY,
             Status::Compacted => COMPACTED,
-            Status::FutureRevision => FUTURE,
+            Status::FutureRevision => FUTURE_REVISION,
             Status::NoSpace | Status::DiskFull => NO_SPACE,
             Status::LeaseNotFound => LEASE_NOT_FOUND,
             Status::LeaseExists => LEASE_EXISTS,
-            Status::LeaseTooLong => LEASE_TOO_LONG,
+            Status::LeaseTtlTooLarge => LEASE_TOO_LONG,
             Status::RangeTooLarge | Status::TooLarge => TOO_LARGE,
-            Status::AuthOff => AUTH_OFF,
+            Status::AuthNotEnabled => AUTH_NOT_ENABLED,
             Status::AuthFailed => AUTH_FAILED,
             Status::BadAuth => BAD_AUTH,
             Status::BadToken => BAD_TOKEN,
@@ -146,16 +146,16 @@ impl From<Status> for Refusal {
             Status::Corrupt => CORRUPT,
             Status::Downgrading => DOWNGRADING,
             Status::Moved => NO_LEADER,
-            Status::Loading => refusal(code::UNAVAILABLE, status.to_string()),
-            Status::UsersFrozen => refusal(code::FAILED_PRECONDITION, status.to_string()),
-            other => refusal(code::INTERNAL, other.to_string()),
+            Status::Loading => rpc_error(code::UNAVAILABLE, status.to_string()),
+            Status::UsersFrozen => rpc_error(code::FAILED_PRECONDITION, status.to_string()),
+            other => rpc_error(code::INTERNAL, other.to_string()),
         }
     }
 }
 
-impl Refusal {
+impl Rejection {
     /// Formats the error as the cancel reason of a watch. Clients look for the code in this text.
-    pub fn in_full(&self) -> String {
+    pub fn to_rpc_error_string(&self) -> String {
         let name = match self.code {
             code::INVALID_ARGUMENT => "InvalidArgument",
             code::PERMISSION_DENIED => "PermissionDenied",
@@ -180,21 +180,21 @@ impl Refusal {
         }
     }
 
-    /// Encodes the trailers of a failed call. `begun` is true if the response headers have been sent.
-    pub fn trailers(&self, begun: bool) -> Vec<u8> {
-        self.append_to(if begun { Vec::new() } else { HEADERS.to_vec() })
+    /// Encodes the trailers of a failed call. `headers_sent` is true if the response headers have been sent.
+    pub fn trailers(&self, headers_sent: bool) -> Vec<u8> {
+        self.append_to(if headers_sent { Vec::new() } else { RESPONSE_HEADERS.to_vec() })
     }
 
     /// Encodes the response to a request with invalid headers, with the given HTTP status.
     pub fn headers(&self, status: u16) -> Vec<u8> {
         let mut block = Vec::new();
-        hpack::put(&mut block, (8, b":status"), status.to_string().as_bytes());
-        hpack::put(&mut block, (31, b"content-type"), b"application/grpc");
+        hpack::put_header(&mut block, (8, b":status"), status.to_string().as_bytes());
+        hpack::put_header(&mut block, (31, b"content-type"), b"application/grpc");
         self.append_to(block)
     }
 
     fn append_to(&self, mut block: Vec<u8>) -> Vec<u8> {
-        hpack::put(&mut block, (0, b"grpc-status"), self.code.to_string().as_bytes());
+        hpack::put_header(&mut block, (0, b"grpc-status"), self.code.to_string().as_bytes());
         let mut text = Vec::new();
         for byte in self.text.bytes() {
             match byte {
@@ -202,73 +202,83 @@ impl Refusal {
                 _ => text.push(byte),
             }
         }
-        hpack::put(&mut block, (0, b"grpc-message"), &text);
+        hpack::put_header(&mut block, (0, b"grpc-message"), &text);
         block
     }
 }
 
 /// Appends a message prefix, followed by the bytes that `write` appends.
-pub fn put(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_frame(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; PREFIX]);
+    out.extend_from_slice(&[0; PREFIX_BYTES]);
     write(out);
-    let length = (out.len() - start - PREFIX) as u32;
-    out[start + 1..start + PREFIX].copy_from_slice(&length.to_be_bytes());
+    let length = (out.len() - start - PREFIX_BYTES) as u32;
+    out[start + 1..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
 }
 
 /// The result of reading one message from a stream.
-pub enum Front<'a> {
+pub enum ParseResult<'a> {
     /// The message is incomplete and needs at least this many bytes in total.
-    Part(usize),
+    Incomplete(usize),
     /// A complete message and its compression flag (0 if uncompressed).
-    Whole(u8, &'a [u8]),
+    Complete(u8, &'a [u8]),
 }
 
-pub fn take<'a>(input: &mut &'a [u8]) -> Front<'a> {
-    let Some((&[packed, a, b, c, d], rest)) = input.split_first_chunk::<PREFIX>() else {
-        return Front::Part(PREFIX);
+pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
+    let Some((&[compression_flag, a, b, c, d], rest)) = input.split_first_chunk::<PREFIX_BYTES>() else {
+        return ParseResult::Incomplete(PREFIX_BYTES);
     };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     match rest.split_at_checked(length) {
-        None => Front::Part(PREFIX + length),
+        None => ParseResult::Incomplete(PREFIX_BYTES + length),
         Some((message, rest)) => {
             *input = rest;
-            Front::Whole(packed, message)
+            ParseResult::Complete(compression_flag, message)
         }
     }
 }
 
 /// Decompresses a message to at most `max` bytes. `is_gzip` is true if the request headers declared gzip.
-pub fn unpack(packed: u8, is_gzip: bool, message: &[u8], max: usize) -> Result<Vec<u8>, Refusal> {
+pub fn decompress(
+    compression_flag: u8,
+    is_gzip: bool,
+    message: &[u8],
+    max: usize,
+) -> Result<Vec<u8>, Rejection> {
     use std::io::Read;
-    if packed != 1 {
-        return Err(refusal(code::INTERNAL, format!("grpc: received unexpected payload format {packed}")));
+    if compression_flag != 1 {
+        return Err(rpc_error(
+            code::INTERNAL,
+            format!("grpc: received unexpected payload format {compression_flag}"),
+        ));
     }
     if !is_gzip {
         let text = "grpc: compressed flag set with identity or empty encoding";
-        return Err(refusal(code::INTERNAL, text));
+        return Err(rpc_error(code::INTERNAL, text));
     }
     let mut out = Vec::new();
-    let read = flate2::read::GzDecoder::new(message).take(max as u64 + 1).read_to_end(&mut out);
-    match read {
+    let result = flate2::read::GzDecoder::new(message).take(max as u64 + 1).read_to_end(&mut out);
+    match result {
         Ok(length) if length <= max => Ok(out),
         Ok(_) => {
             let text = format!("grpc: received message after decompression larger than max {max}");
-            Err(refusal(code::RESOURCE_EXHAUSTED, text))
+            Err(rpc_error(code::RESOURCE_EXHAUSTED, text))
         }
-        Err(why) => Err(refusal(code::INTERNAL, format!("grpc: failed to decompress the message: {why}"))),
+        Err(error) => {
+            Err(rpc_error(code::INTERNAL, format!("grpc: failed to decompress the message: {error}")))
+        }
     }
 }
 
 /// The error for a message that does not parse.
-pub fn no_message(is_stream: bool, why: &str) -> Refusal {
-    let what =
+pub fn unmarshal_error(is_stream: bool, error: &str) -> Rejection {
+    let context =
         if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
-    refusal(code::INTERNAL, format!("grpc: {what}: {why}"))
+    rpc_error(code::INTERNAL, format!("grpc: {context}: {error}"))
 }
 
-/// The error for a stream that ends with a missing or truncated message, of which `left` bytes have arrived.
-pub fn too_short(is_stream: bool, left: usize) -> Refusal {
-    let text = if left < PREFIX && !is_stream { "EOF" } else { "unexpected EOF" };
-    refusal(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)
+/// The error for a stream that ends with a missing or truncated message, of which `received` bytes have arrived.
+pub fn eof_error(is_stream: bool, received: usize) -> Rejection {
+    let text = if received < PREFIX_BYTES && !is_stream { "EOF" } else { "unexpected EOF" };
+    rpc_error(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)
 }

@@ -1,8 +1,8 @@
 //! HTTP/1.1 on the gRPC port: reads requests, writes responses and upgrades to WebSocket.
 
 use quorate_wire::chunks;
-use quorate_wire::http1::{self, EMPTY_HEADERS, Headers, Request, Requests};
-use quorate_wire::websocket::{self, Socket, reason};
+use quorate_wire::http1::{self, EMPTY_HEADERS, Headers, Request, RequestReader};
+use quorate_wire::websocket::{self, MessageReader, close_code};
 
 /// The maximum body size: enough for the largest message in base64, plus its JSON.
 pub const BODY_MAX: usize = 4 << 20;
@@ -13,14 +13,14 @@ const REQUEST_MAX: usize = BODY_MAX + (256 << 10);
 #[derive(Default)]
 pub struct Http1 {
     /// Whether to close the connection after the response.
-    closes: bool,
+    should_close: bool,
     /// Whether the client uses HTTP/1.0, which has no chunks and closes connections by default.
-    is_old: bool,
-    requests: Requests,
+    is_http10: bool,
+    reader: RequestReader,
     /// Set after an upgrade to WebSocket. The connection then carries the messages of one call.
-    pub socket: Option<Socket>,
+    pub websocket: Option<MessageReader>,
     /// Whether the current response is chunked.
-    in_chunks: bool,
+    is_chunked: bool,
 }
 
 /// An HTTP/1.1 or HTTP/2 request that is not gRPC.
@@ -37,72 +37,77 @@ pub struct HttpRequest {
 }
 
 /// The result of reading one request.
-pub enum Front {
+pub enum ParseResult {
     /// The request is incomplete and needs at least this many bytes of input.
-    Need(usize),
-    Whole(HttpRequest),
+    Incomplete(usize),
+    Complete(HttpRequest),
     /// The request is invalid and the connection must close. Holds the status and the error text.
-    Bad(u16, &'static str),
+    Invalid(u16, &'static str),
 }
 
 impl Http1 {
     /// The bytes held for an incomplete body or message.
-    pub fn memory(&self) -> usize {
-        self.requests.memory() + self.socket.as_ref().map_or(0, Socket::memory)
+    pub fn memory_bytes(&self) -> usize {
+        self.reader.memory_bytes() + self.websocket.as_ref().map_or(0, MessageReader::memory_bytes)
     }
 
     /// Takes a request off the front of `input`.
-    pub fn take(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Front {
+    pub fn take_request(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> ParseResult {
         let mut headers = EMPTY_HEADERS;
-        let Request { method, target, headers, body, closes, is_old } =
-            match self.requests.take(input, &mut headers, BODY_MAX, out) {
-                http1::Front::Whole(request) => request,
-                http1::Front::Need(bytes) if bytes <= REQUEST_MAX => return Front::Need(bytes),
-                http1::Front::Need(_) => return Front::Bad(413, "the request is too large"),
-                http1::Front::Bad(status, why) => return Front::Bad(status, why),
+        let Request { method, target, headers, body, should_close, is_http10 } =
+            match self.reader.take(input, &mut headers, BODY_MAX, out) {
+                http1::ParseResult::Complete(request) => request,
+                http1::ParseResult::Incomplete(bytes) if bytes <= REQUEST_MAX => {
+                    return ParseResult::Incomplete(bytes);
+                }
+                http1::ParseResult::Incomplete(_) => {
+                    return ParseResult::Invalid(413, "the request is too large");
+                }
+                http1::ParseResult::Invalid(status, message) => return ParseResult::Invalid(status, message),
             };
-        (self.in_chunks, self.closes, self.is_old) = (false, closes, is_old);
-        let text = |name| headers.all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
+        (self.is_chunked, self.should_close, self.is_http10) = (false, should_close, is_http10);
+        let text =
+            |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
         let mut request = HttpRequest {
             verb: method.into(),
             target: target.into(),
-            token: Some(headers.first("authorization").to_vec()).filter(|token| !token.is_empty()),
+            token: Some(headers.get("authorization").to_vec()).filter(|token| !token.is_empty()),
             origin: text("origin"),
             host: text("host"),
             body: body.into_owned(),
         };
-        if headers.has("upgrade", "websocket") && target.starts_with("/v3/") {
+        if headers.has_token("upgrade", "websocket") && target.starts_with("/v3/") {
             let Some(token) = upgrade(headers, out) else {
-                return Front::Bad(400, "a WebSocket handshake needs a key and version 13");
+                return ParseResult::Invalid(400, "a WebSocket handshake needs a key and version 13");
             };
-            self.socket = Some(Socket::default());
+            self.websocket = Some(MessageReader::default());
             (request.verb, request.token) = ("POST".into(), token.or(request.token));
         }
-        Front::Whole(request)
+        ParseResult::Complete(request)
     }
 
     /// Writes a response head. `length` is `None` for a streamed body. `headers` are additional headers.
-    pub fn begin(
+    pub fn begin_response(
         &mut self,
         out: &mut Vec<u8>,
         status: u16,
-        kind: &str,
+        content_type: &str,
         length: Option<usize>,
         headers: &[(&str, String)],
     ) {
-        if self.socket.is_some() {
+        if self.websocket.is_some() {
             return;
         }
-        self.in_chunks = length.is_none() && !self.is_old;
-        self.closes |= length.is_none() && self.is_old;
-        let head = format!("HTTP/1.1 {status} {}\r\nContent-Type: {kind}\r\n", name(status));
+        self.is_chunked = length.is_none() && !self.is_http10;
+        self.should_close |= length.is_none() && self.is_http10;
+        let head = format!("HTTP/1.1 {status} {}\r\nContent-Type: {content_type}\r\n", reason_phrase(status));
         out.extend_from_slice(head.as_bytes());
         match length {
             Some(length) => out.extend_from_slice(format!("Content-Length: {length}\r\n").as_bytes()),
-            None if self.in_chunks => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
+            None if self.is_chunked => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
             None => {}
         }
-        match (self.closes, self.is_old) {
+        match (self.should_close, self.is_http10) {
             (true, _) => out.extend_from_slice(b"Connection: close\r\n"),
             (false, true) => out.extend_from_slice(b"Connection: keep-alive\r\n"),
             (false, false) => {}
@@ -114,14 +119,14 @@ impl Http1 {
     }
 
     /// Responds to an invalid request. The connection must close, because the start of the next request is unknown.
-    pub fn refuse(&mut self, out: &mut Vec<u8>, status: u16, kind: &str, text: &str) {
-        self.closes = true;
-        self.begin(out, status, kind, Some(text.len()), &[]);
-        self.part(out, text.as_bytes());
+    pub fn reject(&mut self, out: &mut Vec<u8>, status: u16, content_type: &str, text: &str) {
+        self.should_close = true;
+        self.begin_response(out, status, content_type, Some(text.len()), &[]);
+        self.write_body(out, text.as_bytes());
     }
 
-    pub fn part(&self, out: &mut Vec<u8>, text: &[u8]) {
-        match (&self.socket, self.in_chunks) {
+    pub fn write_body(&self, out: &mut Vec<u8>, text: &[u8]) {
+        match (&self.websocket, self.is_chunked) {
             (Some(_), _) => websocket::put_text(out, text.trim_ascii_end()),
             (None, true) => chunks::put_chunk(out, text),
             (None, false) => out.extend_from_slice(text),
@@ -129,13 +134,13 @@ impl Http1 {
     }
 
     /// Ends the response. Returns true if the connection must close.
-    pub fn end(&mut self, out: &mut Vec<u8>) -> bool {
-        match (&self.socket, self.in_chunks) {
-            (Some(_), _) => websocket::put_close(out, reason::NORMAL, b""),
-            (None, true) => out.extend_from_slice(chunks::END),
+    pub fn end_response(&mut self, out: &mut Vec<u8>) -> bool {
+        match (&self.websocket, self.is_chunked) {
+            (Some(_), _) => websocket::put_close(out, close_code::NORMAL, b""),
+            (None, true) => out.extend_from_slice(chunks::LAST_CHUNK),
             (None, false) => {}
         }
-        self.closes || self.socket.is_some()
+        self.should_close || self.websocket.is_some()
     }
 }
 
@@ -154,24 +159,26 @@ pub fn cors_headers(origin: String) -> Vec<(&'static str, String)> {
 /// Accepts a WebSocket handshake, or returns `None` if it is invalid. The inner value is the token from `Sec-WebSocket-Protocol`,
 /// the only header in which a browser can send one.
 fn upgrade(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
-    let key = headers.first("sec-websocket-key");
-    if key.is_empty() || !headers.has("connection", "upgrade") || !headers.has("sec-websocket-version", "13")
+    let key = headers.get("sec-websocket-key");
+    if key.is_empty()
+        || !headers.has_token("connection", "upgrade")
+        || !headers.has_token("sec-websocket-version", "13")
     {
         return None;
     }
-    let protocols = headers.first("sec-websocket-protocol");
+    let protocols = headers.get("sec-websocket-protocol");
     let token = protocols.strip_prefix(b"Bearer,").map(|token| token.trim_ascii().to_vec());
     let protocol = if token.is_some() { "Sec-WebSocket-Protocol: Bearer\r\n" } else { "" };
     let head = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {}\r\n{protocol}\r\n",
-        websocket::accept(key)
+        websocket::accept_key(key)
     );
     out.extend_from_slice(head.as_bytes());
     Some(token)
 }
 
-fn name(status: u16) -> &'static str {
+fn reason_phrase(status: u16) -> &'static str {
     match status {
         200 => "OK",
         201 => "Created",

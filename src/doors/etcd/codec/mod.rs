@@ -1,9 +1,9 @@
-//! Parsers and encoders of requests and responses. They know nothing of sessions.
+//! Request parsers and response encoders. They do not depend on session state.
 
-pub mod calls;
 pub mod cluster;
 pub mod grpc;
 pub mod http1;
+pub mod methods;
 pub mod probes;
 pub mod range;
 pub mod records;

@@ -1,98 +1,105 @@
 //! Health checks: `/health`, `/livez` and `/readyz`.
 
-use quorate_door::Standing;
+use quorate_door::ClusterView;
 
 /// A parsed health check request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Probe {
     checks: Vec<&'static str>,
     /// The alarms to ignore.
-    left_out: Vec<String>,
+    excluded: Vec<String>,
     is_verbose: bool,
-    /// `health`, which responds in JSON, `livez` or `readyz`.
-    page: &'static str,
+    /// The endpoint's name: `health`, `livez` or `readyz`. Only `health` responds in JSON.
+    endpoint: &'static str,
 }
 
-const LOCAL: &str = "serializable_read";
-const LINEAR: &str = "linearizable_read";
-const VOTES: &str = "non_learner";
-const LIVE: &[&str] = &[LOCAL];
-/// Only an operator raises this alarm. A node that detects corruption repairs its data or stops.
-const CORRUPT: &str = "data_corruption";
-const READY: &[&str] = &[CORRUPT, LOCAL, LINEAR, VOTES];
+const SERIALIZABLE_READ: &str = "serializable_read";
+const LINEARIZABLE_READ: &str = "linearizable_read";
+const NON_LEARNER: &str = "non_learner";
+const LIVEZ_CHECKS: &[&str] = &[SERIALIZABLE_READ];
+/// Checks for the `CORRUPT` alarm, which only an operator raises. A node that detects corruption repairs its data or stops.
+const DATA_CORRUPTION: &str = "data_corruption";
+const READYZ_CHECKS: &[&str] = &[DATA_CORRUPTION, SERIALIZABLE_READ, LINEARIZABLE_READ, NON_LEARNER];
 
 impl Probe {
-    pub fn of(path: &str, query: &str) -> Option<Probe> {
+    pub fn parse(path: &str, query: &str) -> Option<Probe> {
         let values = |name: &str| {
             let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
             pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value).collect::<Vec<_>>()
         };
         if path == "/health" {
-            let check = if values("serializable").first() == Some(&"true") { LOCAL } else { LINEAR };
-            let left_out = values("exclude").into_iter().map(str::to_owned).collect();
-            return Some(Probe { checks: vec![check], left_out, is_verbose: false, page: "health" });
+            let check = if values("serializable").first() == Some(&"true") {
+                SERIALIZABLE_READ
+            } else {
+                LINEARIZABLE_READ
+            };
+            let excluded = values("exclude").into_iter().map(str::to_owned).collect();
+            return Some(Probe { checks: vec![check], excluded, is_verbose: false, endpoint: "health" });
         }
-        let (page, all, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
-            (Some(rest), _) => ("livez", LIVE, rest),
-            (_, Some(rest)) => ("readyz", READY, rest),
+        let (endpoint, available, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
+            (Some(rest), _) => ("livez", LIVEZ_CHECKS, rest),
+            (_, Some(rest)) => ("readyz", READYZ_CHECKS, rest),
             _ => return None,
         };
-        let left_out = values("exclude");
+        let excluded = values("exclude");
         let checks: Vec<_> = match rest {
-            "" => all.iter().filter(|name| !left_out.contains(name)).copied().collect(),
-            _ => vec![*all.iter().find(|name| rest.strip_prefix('/') == Some(name))?],
+            "" => available.iter().filter(|name| !excluded.contains(name)).copied().collect(),
+            _ => vec![*available.iter().find(|name| rest.strip_prefix('/') == Some(name))?],
         };
         let is_verbose = !values("verbose").is_empty();
-        Some(Probe { checks, left_out: Vec::new(), is_verbose, page })
+        Some(Probe { checks, excluded: Vec::new(), is_verbose, endpoint })
     }
 
     /// Whether the probe needs a read that a quorum confirms.
     pub fn is_linearizable(&self) -> bool {
-        self.checks.contains(&LINEAR)
+        self.checks.contains(&LINEARIZABLE_READ)
     }
 
     /// Returns the status, content type and body. `alarms` holds the active alarms, or is `None` if the read failed.
-    /// `count` gets the page, the name and the result of each check.
-    pub fn answer(
+    /// `record_result` is called with the endpoint, name and result of each check.
+    pub fn response(
         &self,
         alarms: Option<&[&str]>,
-        standing: &Standing,
-        count: impl Fn(&'static str, &'static str, bool),
+        cluster_view: &ClusterView,
+        record_result: impl Fn(&'static str, &'static str, bool),
     ) -> (u16, &'static str, String) {
-        let is_read = alarms.is_some();
+        let read_succeeded = alarms.is_some();
         let alarms = alarms.unwrap_or_default();
-        if self.page == "health" {
-            let counts = |name: &&&str| !self.left_out.iter().any(|out| out == **name);
-            let why = match alarms.iter().find(counts) {
-                _ if !is_read => "RAFT NO LEADER".to_owned(),
+        if self.endpoint == "health" {
+            let is_included = |name: &&&str| !self.excluded.iter().any(|excluded| excluded == **name);
+            let reason = match alarms.iter().find(is_included) {
+                _ if !read_succeeded => "RAFT NO LEADER".to_owned(),
                 Some(name) => format!("ALARM {name}"),
                 None => String::new(),
             };
-            count(self.page, "", why.is_empty());
-            let status = if why.is_empty() { 200 } else { 503 };
-            let text = format!(r#"{{"health":"{}","reason":"{why}"}}"#, why.is_empty());
+            record_result(self.endpoint, "", reason.is_empty());
+            let status = if reason.is_empty() { 200 } else { 503 };
+            let text = format!(r#"{{"health":"{}","reason":"{reason}"}}"#, reason.is_empty());
             return (status, "application/json", text);
         }
-        let votes = standing.members.iter().all(|member| member.node != standing.me || member.votes);
-        let failed = |name: &str| match name {
-            CORRUPT if alarms.contains(&"CORRUPT") => Some("alarm activated: CORRUPT"),
-            LINEAR if !is_read => Some("no quorum has confirmed a read"),
-            VOTES if !votes => Some("this member is a learner"),
+        let is_voter =
+            cluster_view.members.iter().all(|member| member.node != cluster_view.node_id || member.is_voter);
+        let failure_reason = |name: &str| match name {
+            DATA_CORRUPTION if alarms.contains(&"CORRUPT") => Some("alarm activated: CORRUPT"),
+            LINEARIZABLE_READ if !read_succeeded => Some("no quorum has confirmed a read"),
+            NON_LEARNER if !is_voter => Some("this member is a learner"),
             _ => None,
         };
-        let line = |name: &&str| match failed(name) {
-            Some(why) => format!("[-]{name} failed: {why}\n"),
+        let line = |name: &&str| match failure_reason(name) {
+            Some(reason) => format!("[-]{name} failed: {reason}\n"),
             None => format!("[+]{name} ok\n"),
         };
-        self.checks.iter().for_each(|name| count(self.page, name, failed(name).is_none()));
+        self.checks
+            .iter()
+            .for_each(|name| record_result(self.endpoint, name, failure_reason(name).is_none()));
         let lines: String = self.checks.iter().map(line).collect();
-        let is_well = self.checks.iter().all(|name| failed(name).is_none());
-        let text = match (is_well, self.is_verbose) {
+        let is_healthy = self.checks.iter().all(|name| failure_reason(name).is_none());
+        let text = match (is_healthy, self.is_verbose) {
             (false, _) => lines,
             (true, true) => lines + "ok\n",
             (true, false) => "ok\n".into(),
         };
-        (if is_well { 200 } else { 503 }, "text/plain; charset=utf-8", text)
+        (if is_healthy { 200 } else { 503 }, "text/plain; charset=utf-8", text)
     }
 }
 
@@ -100,19 +107,22 @@ impl Probe {
 mod tests {
     use super::*;
 
-    fn probe(target: &str, is_read: bool) -> Option<(u16, String)> {
+    fn probe(target: &str, read_succeeded: bool) -> Option<(u16, String)> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let (status, _, text) =
-            Probe::of(path, query)?.answer(is_read.then_some(&[]), &Standing::default(), |_, _, _| {});
+        let (status, _, text) = Probe::parse(path, query)?.response(
+            read_succeeded.then_some(&[]),
+            &ClusterView::default(),
+            |_, _, _| {},
+        );
         Some((status, text))
     }
 
     #[test]
-    fn each_check_is_answered_alone_and_with_the_others() {
-        let well = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
-        for (target, is_read, wanted) in [
+    fn checks_work_individually_and_combined() {
+        let healthy = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+        for (target, read_succeeded, expected) in [
             ("/readyz", true, Some((200, "ok\n"))),
-            ("/readyz?verbose", true, Some((200, well))),
+            ("/readyz?verbose", true, Some((200, healthy))),
             ("/readyz/non_learner?verbose", true, Some((200, "[+]non_learner ok\nok\n"))),
             (
                 "/readyz/linearizable_read",
@@ -126,8 +136,8 @@ mod tests {
             ("/readyzz", true, None),
             ("/health?exclude=NOSPACE", true, Some((200, r#"{"health":"true","reason":""}"#))),
         ] {
-            let wanted = wanted.map(|(status, text)| (status, text.to_owned()));
-            assert_eq!(probe(target, is_read), wanted, "{target}");
+            let expected = expected.map(|(status, text)| (status, text.to_owned()));
+            assert_eq!(probe(target, read_succeeded), expected, "{target}");
         }
     }
 }

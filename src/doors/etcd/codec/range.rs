@@ -4,20 +4,20 @@
 
 use std::cmp::Ordering;
 
-use quorate_realms::kv::ops::{self, Bounds, KEY_MAX, Record, flag};
+use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
 use quorate_wire::json;
 use quorate_wire::protobuf::{Fields, fields, put_number};
 
-use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, Refusal, TOO_LARGE, code, refusal};
+use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, Rejection, TOO_LARGE, code, rpc_error};
 use crate::codec::records::put_record;
 
-/// Fails if the iteration over `all` stopped at a malformed field.
-pub fn check_parsed(all: &Fields<'_>) -> Result<(), Refusal> {
-    if all.is_sound() { Ok(()) } else { Err(grpc::no_message(false, json::NO_MESSAGE)) }
+/// Fails if `reader` stopped at a malformed field.
+pub fn check_parsed(reader: &Fields<'_>) -> Result<(), Rejection> {
+    if reader.is_valid() { Ok(()) } else { Err(grpc::unmarshal_error(false, json::INVALID_WIRE_FORMAT)) }
 }
 
 /// Rejects an empty or overlong key.
-pub fn check_key(key: &[u8]) -> Result<(), Refusal> {
+pub fn check_key(key: &[u8]) -> Result<(), Rejection> {
     match key.len() {
         0 => Err(EMPTY_KEY),
         1..=KEY_MAX => Ok(()),
@@ -30,10 +30,10 @@ pub fn check_key(key: &[u8]) -> Result<(), Refusal> {
 pub struct RangeOptions {
     limit: i64,
     pub revision: i64,
-    order: i64,
-    target: i64,
+    sort_order: i64,
+    sort_target: i64,
     pub serializable: bool,
-    /// Not a field of the request: the response is compared with etcd's during a move.
+    /// Whether the response will be compared with the source cluster's during a move. This is not a request field.
     pub is_sampled: bool,
     keys_only: bool,
     count_only: bool,
@@ -44,8 +44,8 @@ pub struct RangeOptions {
 }
 
 const DESCEND: i64 = 2;
-/// Sort targets.
-mod by {
+/// The values of etcd's `SortTarget` enum.
+mod sort_target {
     pub const KEY: i64 = 0;
     pub const VERSION: i64 = 1;
     pub const CREATE: i64 = 2;
@@ -54,145 +54,147 @@ mod by {
 }
 
 /// The field number of `range_end`. A request without it reads a single key.
-pub const END: u64 = 2;
+pub const RANGE_END_FIELD: u64 = 2;
 
 /// Parses and validates a request. Returns its key, range end and options.
-pub fn parse(message: &[u8]) -> Result<(&[u8], &[u8], RangeOptions), Refusal> {
+pub fn parse(message: &[u8]) -> Result<(&[u8], &[u8], RangeOptions), Rejection> {
     let (mut key, mut end, mut options) = (&[][..], &[][..], RangeOptions::default());
-    let mut all = fields(message);
-    for (number, value) in &mut all {
-        let (is_set, word) = (value.number() != 0, value.number() as i64);
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
+        let (is_set, integer) = (value.number() != 0, value.number() as i64);
         match number {
             1 => key = value.bytes(),
-            END => end = value.bytes(),
-            3 => options.limit = word,
-            4 => options.revision = word,
-            5 => options.order = i64::from(word as i32),
-            6 => options.target = i64::from(word as i32),
+            RANGE_END_FIELD => end = value.bytes(),
+            3 => options.limit = integer,
+            4 => options.revision = integer,
+            5 => options.sort_order = i64::from(integer as i32),
+            6 => options.sort_target = i64::from(integer as i32),
             7 => options.serializable = is_set,
             8 => options.keys_only = is_set,
             9 => options.count_only = is_set,
-            10 => options.min_mod = word,
-            11 => options.max_mod = word,
-            12 => options.min_create = word,
-            13 => options.max_create = word,
+            10 => options.min_mod = integer,
+            11 => options.max_mod = integer,
+            12 => options.min_create = integer,
+            13 => options.max_create = integer,
             _ => {}
         }
     }
-    check_parsed(&all)?;
+    check_parsed(&reader)?;
     check_key(key)?;
-    if !(0..=DESCEND).contains(&options.order) || !(by::KEY..=by::VALUE).contains(&options.target) {
+    if !(0..=DESCEND).contains(&options.sort_order)
+        || !(sort_target::KEY..=sort_target::VALUE).contains(&options.sort_target)
+    {
         return Err(BAD_SORT);
     }
     Ok((key, end, options))
 }
 
 impl RangeOptions {
-    fn filters(&self) -> bool {
+    fn has_filters(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create] != [0; 4]
     }
 
     /// Returns an error if `RangeStream` does not support these options.
-    pub fn stream_error(&self) -> Option<Refusal> {
-        let text = match self.order {
-            1 | DESCEND if self.target != by::KEY || self.order == DESCEND => {
+    pub fn stream_error(&self) -> Option<Rejection> {
+        let text = match self.sort_order {
+            1 | DESCEND if self.sort_target != sort_target::KEY || self.sort_order == DESCEND => {
                 "RangeStream does not support custom sort orders"
             }
-            _ if self.filters() => "RangeStream does not support revision filters",
+            _ if self.has_filters() => "RangeStream does not support revision filters",
             _ => return None,
         };
-        Some(refusal(code::UNIMPLEMENTED, text))
+        Some(rpc_error(code::UNIMPLEMENTED, text))
     }
 
     /// The limit on records, if there is one.
-    fn most(&self) -> Option<u32> {
+    fn limit(&self) -> Option<u32> {
         u32::try_from(self.limit).ok().filter(|limit| *limit > 0)
     }
 
-    /// Converts the options into the realm's bounds for the first part.
-    pub fn bounds(&self) -> Bounds {
+    /// Converts the options into the parameters of the first query to the realm.
+    pub fn range_params(&self) -> RangeParams {
         // One extra record shows whether there are more. Without a sort order, etcd applies the limit before it sorts.
-        let is_cut = self.target == by::KEY || self.order == 0 && !self.filters();
-        let limit = self.most().filter(|_| is_cut).map_or(0, |most| most.saturating_add(1));
-        let descends = self.target == by::KEY && self.order == DESCEND;
+        let can_limit = self.sort_target == sort_target::KEY || self.sort_order == 0 && !self.has_filters();
+        let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
+        let is_descending = self.sort_target == sort_target::KEY && self.sort_order == DESCEND;
         let flags = [
             (flag::COUNT_ONLY, self.count_only),
-            (flag::KEYS_ONLY, self.keys_only && self.target != by::VALUE),
-            (flag::DESCEND, descends),
+            (flag::KEYS_ONLY, self.keys_only && self.sort_target != sort_target::VALUE),
+            (flag::DESCEND, is_descending),
             (flag::COUNT, limit > 0),
         ];
-        let at_least = |min: i64, max: i64| if max < 0 { u64::MAX } else { min.max(0) as u64 };
-        Bounds {
+        let lower_bound = |min: i64, max: i64| if max < 0 { u64::MAX } else { min.max(0) as u64 };
+        RangeParams {
             revision: self.revision.max(0) as u64,
             limit,
             flags: flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum(),
-            min_mod: at_least(self.min_mod, self.max_mod),
+            min_mod: lower_bound(self.min_mod, self.max_mod),
             max_mod: self.max_mod.max(0) as u64,
-            min_create: at_least(self.min_create, self.max_create),
+            min_create: lower_bound(self.min_create, self.max_create),
             max_create: self.max_create.max(0) as u64,
         }
     }
 
     /// Converts the request into a transaction step. A step is never split, and only revision 0 means the newest.
-    pub fn step(&self, key: &[u8], end: &[u8]) -> ops::Range {
+    pub fn to_txn_step(&self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
-        let Bounds { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.bounds();
+        let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.range_params();
         let (key, end, sort) = (key.to_vec(), end.to_vec(), ops::Sort::Key);
         ops::Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
     }
 
     /// Whether the realm returns records in the order of the response.
-    pub fn is_in_order(&self) -> bool {
-        self.target == by::KEY
+    pub fn is_key_order(&self) -> bool {
+        self.sort_target == sort_target::KEY
     }
 
     /// The maximum number of records in the response.
-    pub fn shown_max(&self) -> u64 {
-        self.most().map_or(u64::MAX, u64::from)
+    pub fn records_max(&self) -> u64 {
+        self.limit().map_or(u64::MAX, u64::from)
     }
 
-    pub fn counts_only(&self) -> bool {
+    pub fn is_count_only(&self) -> bool {
         self.count_only
     }
 
     /// Appends the response fields that follow the header.
-    pub fn put(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
-        let most = self.most().map_or(usize::MAX, |most| most as usize);
+    pub fn put_response(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
+        let max = self.limit().map_or(usize::MAX, |max| max as usize);
         let mut more = false;
-        if self.target == by::KEY {
-            let mut all = Record::all(records);
-            all.by_ref().take(most).for_each(|record| self.put_one(out, &record));
-            more = all.next().is_some();
+        if self.sort_target == sort_target::KEY {
+            let mut entries = Record::decode_all(records);
+            entries.by_ref().take(max).for_each(|record| self.put_kv(out, &record));
+            more = entries.next().is_some();
         } else {
-            let mut all: Vec<Record<'_>> = Record::all(records).collect();
-            all.sort_by(|a, b| match self.order {
+            let mut entries: Vec<Record<'_>> = Record::decode_all(records).collect();
+            entries.sort_by(|a, b| match self.sort_order {
                 DESCEND => self.compare(b, a),
                 _ => self.compare(a, b),
             });
-            more |= all.len() > most;
-            all.iter().take(most).for_each(|record| self.put_one(out, record));
+            more |= entries.len() > max;
+            entries.iter().take(max).for_each(|record| self.put_kv(out, record));
         }
         put_number(out, 3, u64::from(more && !self.count_only));
         put_number(out, 4, count);
     }
 
-    pub fn put_one(&self, out: &mut Vec<u8>, record: &Record<'_>) {
+    pub fn put_kv(&self, out: &mut Vec<u8>, record: &Record<'_>) {
         let value = if self.keys_only { &[] } else { record.value };
-        let keeps_lease = !self.keys_only || self.target == by::VALUE;
+        let keeps_lease = !self.keys_only || self.sort_target == sort_target::VALUE;
         put_record(out, 2, &Record { value, lease: if keeps_lease { record.lease } else { 0 }, ..*record });
     }
 
-    pub fn descends(&self) -> bool {
-        self.order == DESCEND
+    pub fn is_descending(&self) -> bool {
+        self.sort_order == DESCEND
     }
 
     /// The field by which a record is sorted: either a number or bytes.
     pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, &'a [u8]) {
-        match self.target {
-            by::VERSION => (record.version, &[]),
-            by::CREATE => (record.create, &[]),
-            by::MOD => (record.modified, &[]),
-            by::VALUE => (0, record.value),
+        match self.sort_target {
+            sort_target::VERSION => (record.version, &[]),
+            sort_target::CREATE => (record.create_revision, &[]),
+            sort_target::MOD => (record.mod_revision, &[]),
+            sort_target::VALUE => (0, record.value),
             _ => (0, record.key),
         }
     }

@@ -1,7 +1,7 @@
 //! Encodes response headers, key-value records and events.
 
 use quorate_base::ClusterId;
-use quorate_door::Standing;
+use quorate_door::ClusterView;
 use quorate_realms::kv::ops::Record;
 use quorate_wire::protobuf::{bytes_len, number_len, put_bytes, put_message, put_number, put_varint};
 
@@ -14,9 +14,9 @@ pub struct Header {
 }
 
 impl Header {
-    pub fn of(standing: &Standing) -> Header {
-        let cluster = cluster_id(standing.cluster);
-        Header { cluster, member: member_id(cluster, standing.me.0), term: standing.epoch.0 }
+    pub fn new(cluster_view: &ClusterView) -> Header {
+        let cluster = cluster_id(cluster_view.cluster);
+        Header { cluster, member: member_id(cluster, cluster_view.node_id.0), term: cluster_view.epoch.0 }
     }
 
     /// Appends the header. `revision` is the store's revision at the time of the reply.
@@ -54,32 +54,33 @@ pub fn put_lease(out: &mut Vec<u8>, lease: u64) {
     }
 }
 
-/// Appends an `mvccpb.KeyValue` as field `number`.
-pub fn put_record(out: &mut Vec<u8>, number: u8, record: &Record<'_>) {
-    let Record { key, value, modified, create, version, lease, .. } = *record;
-    let numbers = number_len(create) + number_len(modified) + number_len(version) + number_len(lease);
-    out.push(number << 3 | 2);
-    put_varint(out, (bytes_len(key) + bytes_len(value) + numbers) as u64);
+/// Appends an `mvccpb.KeyValue` as field `field`.
+pub fn put_record(out: &mut Vec<u8>, field: u8, record: &Record<'_>) {
+    let Record { key, value, mod_revision, create_revision, version, lease, .. } = *record;
+    let numbers_len =
+        number_len(create_revision) + number_len(mod_revision) + number_len(version) + number_len(lease);
+    out.push(field << 3 | 2);
+    put_varint(out, (bytes_len(key) + bytes_len(value) + numbers_len) as u64);
     put_bytes(out, 1, key);
-    put_number(out, 2, create);
-    put_number(out, 3, modified);
+    put_number(out, 2, create_revision);
+    put_number(out, 3, mod_revision);
     put_number(out, 4, version);
     put_bytes(out, 5, value);
     put_number(out, 6, lease);
 }
 
 /// Appends the fields of an `mvccpb.Event`. Returns their length without `prev_kv`, which comes last.
-pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, before: Option<&Record<'_>>) -> usize {
+pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, previous: Option<&Record<'_>>) -> usize {
     let start = out.len();
     if event.is_deletion() {
         put_number(out, 1, 1);
-        put_record(out, 2, &Record { create: 0, lease: 0, value: &[], ..*event });
+        put_record(out, 2, &Record { create_revision: 0, lease: 0, value: &[], ..*event });
     } else {
         put_record(out, 2, event);
     }
     let length = out.len() - start;
-    if let Some(before) = before {
-        put_record(out, 3, before);
+    if let Some(previous) = previous {
+        put_record(out, 3, previous);
     }
     length
 }
@@ -93,24 +94,31 @@ mod tests {
     #[test]
     fn a_record_is_prefixed_with_its_length() {
         for (value, lease) in [(&b""[..], 0), (b"v", 1), (&[7; 200], u64::MAX)] {
-            let record =
-                Record { key: b"key", value, modified: 300, create: 1, version: 128, lease, flags: 0 };
+            let record = Record {
+                key: b"key",
+                value,
+                mod_revision: 300,
+                create_revision: 1,
+                version: 128,
+                lease,
+                flags: 0,
+            };
             let mut out = Vec::new();
             put_record(&mut out, 2, &record);
-            let mut all = fields(&out);
-            let Some((2, Value::Bytes(body))) = all.next() else { panic!("no message") };
-            assert!(all.next().is_none() && all.is_sound(), "its length is that of its fields");
-            let found: Vec<_> = fields(body).collect();
-            assert_eq!(found[0], (1, Value::Bytes(b"key")));
-            assert_eq!(found[2], (3, Value::Number(300)));
+            let mut reader = fields(&out);
+            let Some((2, Value::Bytes(body))) = reader.next() else { panic!("no message") };
+            assert!(reader.next().is_none() && reader.is_valid(), "its length is that of its fields");
+            let decoded: Vec<_> = fields(body).collect();
+            assert_eq!(decoded[0], (1, Value::Bytes(b"key")));
+            assert_eq!(decoded[2], (3, Value::Varint(300)));
         }
     }
 
     #[test]
-    fn members_have_names_of_their_own() {
-        let mut all: Vec<u64> = (1..=255).map(|node| member_id(77, node)).collect();
-        all.sort_unstable();
-        all.dedup();
-        assert_eq!(all.len(), 255);
+    fn member_ids_are_unique() {
+        let mut ids: Vec<u64> = (1..=255).map(|node| member_id(77, node)).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        assert_eq!(ids.len(), 255);
     }
 }

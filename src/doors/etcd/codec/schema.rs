@@ -3,7 +3,7 @@
 use quorate_wire::json::Message;
 use quorate_wire::messages;
 
-use crate::codec::calls::Method;
+use crate::codec::methods::Method;
 
 messages! {
     HEADER { 1 cluster_id u64, 2 member_id u64, 3 revision i64, 4 raft_term u64 }
@@ -92,7 +92,7 @@ messages! {
 }
 
 /// A gateway route: the method and the schemas of its request and response.
-pub type Call = (Method, &'static Message, &'static Message);
+pub type GatewayRoute = (Method, &'static Message, &'static Message);
 
 macro_rules! paths {
     ($($($path:literal)|+ => (Method::$Method:ident, $request:expr, $response:expr),)*) => {
@@ -100,7 +100,7 @@ macro_rules! paths {
         pub const PATHS: &[&str] = &[$($($path,)+)*];
 
         /// Finds the route for a path under `/v3` or `/v3beta`.
-        pub fn call(path: &str) -> Option<Call> {
+        pub fn call(path: &str) -> Option<GatewayRoute> {
             let path = ["/v3", "/v3beta"].iter().find_map(|version| path.strip_prefix(version)?.strip_prefix('/'));
             Some(match path? {
                 $($($path)|+ => (Method::$Method, $request, $response),)*

@@ -3,11 +3,11 @@
 use std::fmt::Write;
 
 use quorate_base::date;
-use quorate_door::Standing;
+use quorate_door::ClusterView;
 use quorate_realms::Member;
-use quorate_realms::core::Announced;
-use quorate_realms::v2::Counts;
-use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, Shape, below};
+use quorate_realms::core::Announcement;
+use quorate_realms::v2::ActionCounts;
+use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
 use serde_json::{Value, json};
 
 use crate::codec::records::{Header, member_id};
@@ -26,7 +26,7 @@ impl V2Error {
         V2Error { code, cause: cause.into(), index: 0 }
     }
 
-    pub fn status(&self) -> u16 {
+    pub fn http_status(&self) -> u16 {
         match self.code {
             100 => 404,
             101 | 105 => 412,
@@ -37,7 +37,7 @@ impl V2Error {
         }
     }
 
-    pub fn text(&self) -> String {
+    pub fn to_json(&self) -> String {
         let message = match self.code {
             100 => "Key not found",
             101 => "Compare failed",
@@ -56,26 +56,27 @@ impl V2Error {
             401 => "The event in requested index is outdated and cleared",
             _ => "Raft Internal Error",
         };
-        let mut all = json!({ "errorCode": self.code, "message": message, "index": self.index });
+        let mut body = json!({ "errorCode": self.code, "message": message, "index": self.index });
         if !self.cause.is_empty() {
-            all["cause"] = json!(self.cause);
+            body["cause"] = json!(self.cause);
         }
-        format!("{all}\n")
+        format!("{body}\n")
     }
 }
 
-/// Encodes an event. With `is_terse`, the event of a write omits its nodes.
-pub fn event(event: &Event<'_>, is_terse: bool) -> String {
+/// Encodes an event. With `omits_node`, the event of a write omits its nodes.
+pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
     let name = ACTIONS[event.action as usize].1;
-    let writes = matches!(event.action, Action::Set | Action::Create | Action::Update | Action::Swap);
+    let is_write =
+        matches!(event.action, Action::Set | Action::Create | Action::Update | Action::CompareAndSwap);
     let mut out = format!("{{\"action\":\"{name}\"");
     if event.action == Action::Get {
         out.push_str(",\"node\":");
-        tree(&mut out, event);
-    } else if !(writes && is_terse) {
-        for ((path, found), name) in event.nodes().zip(["node", "prevNode"]) {
+        write_tree(&mut out, event);
+    } else if !(is_write && omits_node) {
+        for ((path, node), name) in event.nodes().zip(["node", "prevNode"]) {
             let _ = write!(out, ",\"{name}\":");
-            node(&mut out, path, &found, event.now);
+            write_node(&mut out, path, &node, event.now);
             out.push('}');
         }
     }
@@ -84,76 +85,80 @@ pub fn event(event: &Event<'_>, is_terse: bool) -> String {
 }
 
 /// Encodes a node with its descendants. The event lists them in preorder.
-fn tree(out: &mut String, event: &Event<'_>) {
+fn write_tree(out: &mut String, event: &Event<'_>) {
     // The directories whose JSON is still open, and whether each has children.
-    let mut open: Vec<(&[u8], bool)> = Vec::new();
+    let mut open_dirs: Vec<(&[u8], bool)> = Vec::new();
     let close = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
-    for (path, found) in event.nodes() {
-        while let Some((_, has_nodes)) = open.pop_if(|(above, _)| below(path, above).is_none()) {
+    for (path, node) in event.nodes() {
+        while let Some((_, has_nodes)) =
+            open_dirs.pop_if(|(ancestor, _)| strip_ancestor(path, ancestor).is_none())
+        {
             close(out, has_nodes);
         }
-        if let Some((_, has_nodes)) = open.last_mut() {
+        if let Some((_, has_nodes)) = open_dirs.last_mut() {
             out.push_str(if std::mem::replace(has_nodes, true) { "," } else { ",\"nodes\":[" });
         }
-        node(out, path, &found, event.now);
-        open.push((path, false));
+        write_node(out, path, &node, event.now);
+        open_dirs.push((path, false));
     }
-    while let Some((_, has_nodes)) = open.pop() {
+    while let Some((_, has_nodes)) = open_dirs.pop() {
         close(out, has_nodes);
     }
 }
 
 /// Encodes a node without its closing brace.
-fn node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
+fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     let quoted = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
     if path.is_empty() {
         return out.push_str("{\"dir\":true"); // The root has no key and no indexes.
     }
-    let _ = write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
+    let _ =
+        write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified_index, node.created_index);
     let _ = write!(out, ",\"key\":{}", quoted(path));
-    match node.shape {
-        Shape::File => _ = write!(out, ",\"value\":{}", quoted(node.value)),
-        Shape::Dir => out.push_str(",\"dir\":true"),
-        Shape::Gone => {}
+    match node.kind {
+        NodeKind::File => _ = write!(out, ",\"value\":{}", quoted(node.value)),
+        NodeKind::Dir => out.push_str(",\"dir\":true"),
+        NodeKind::Deleted => {}
     }
-    if node.until > 0 {
-        let left = node.until.saturating_sub(now).div_ceil(1_000_000_000);
+    if node.expires_at > 0 {
+        let ttl_s = node.expires_at.saturating_sub(now).div_ceil(1_000_000_000);
         let _ = write!(out, ",\"expiration\":\"{}\"", date(node.expires_ms));
-        if left > 0 {
-            let _ = write!(out, ",\"ttl\":{left}");
+        if ttl_s > 0 {
+            let _ = write!(out, ",\"ttl\":{ttl_s}");
         }
     }
 }
 
-pub fn members(standing: &Standing, scheme: &str, announced: &[u8]) -> Vec<Value> {
-    let cluster = Header::of(standing).cluster;
-    let texts = |all: Vec<&[u8]>| -> Vec<String> {
-        all.into_iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
+pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -> Vec<Value> {
+    let cluster = Header::new(cluster_view).cluster;
+    let to_strings = |urls: Vec<&[u8]>| -> Vec<String> {
+        urls.into_iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
     };
     let member = |member: &Member| {
-        let announcement = Announced::all(announced).find(|announcement| announcement.node == member.node);
-        let usual = format!("node-{}", member.node);
+        let announcement =
+            Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
+        let default_name = format!("node-{}", member.node);
         let name = announcement
             .as_ref()
-            .map(|announcement| announcement.name().unwrap_or(usual.as_bytes()))
+            .map(|announcement| announcement.name().unwrap_or(default_name.as_bytes()))
             .unwrap_or_default();
         json!({
             "id": format!("{:x}", member_id(cluster, member.node.0)),
             "name": String::from_utf8_lossy(name),
             "peerURLs": [format!("{scheme}://{}", member.address)],
-            "clientURLs": texts(announcement.iter().flat_map(Announced::urls).collect()),
+            "clientURLs": to_strings(announcement.iter().flat_map(Announcement::urls).collect()),
         })
     };
-    standing.members.iter().map(member).collect()
+    cluster_view.members.iter().map(member).collect()
 }
 
 /// The body of `/v2/stats/store`.
-pub fn counts(counts: &Counts, watchers: usize) -> Value {
-    let mut all = json!({ "watchers": watchers, "expireCount": counts[Action::Expire as usize][0] });
+pub fn store_stats(counts: &ActionCounts, watchers: usize) -> Value {
+    let mut body = json!({ "watchers": watchers, "expireCount": counts[Action::Expire as usize][0] });
     for ((_, name), [succeeded, failed]) in ACTIONS.iter().zip(counts).take(7) {
         let name = if matches!(*name, "get" | "set") { format!("{name}s") } else { (*name).to_owned() };
-        all[format!("{name}Success")] = json!(succeeded);
-        all[format!("{name}Fail")] = json!(failed);
+        body[format!("{name}Success")] = json!(succeeded);
+        body[format!("{name}Fail")] = json!(failed);
     }
-    all
+    body
 }

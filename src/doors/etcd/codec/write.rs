@@ -2,34 +2,34 @@
 
 use quorate_base::planted::{self, Bug};
 use quorate_realms::kv::ops::{
-    self, Compare, Delete, Found, Grant, Guarded, Must, Node, Op, Put, PutRef, Record, Step, TTL_S_MAX,
-    TXN_MAX, Target, Txn, flag, reply_flag,
+    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step,
+    TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
 };
 use quorate_realms::reply::Reply;
 use quorate_wire::protobuf::{Value, fields, put_message, put_number};
 
 use crate::codec::grpc::{
-    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, Refusal, TOO_MANY_OPS, VALUE_PROVIDED, code, refusal,
+    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, Rejection, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error,
 };
 use crate::codec::range::{self, RangeOptions, check_key, check_parsed};
 use crate::codec::records::{put_record, put_revision};
 
-pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Refusal> {
+pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Rejection> {
     let mut put = PutRef::default();
-    let mut all = fields(message);
-    for (number, value) in &mut all {
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
         let mut set = |flag: u16| if value.number() != 0 { put.flags |= flag } else { put.flags &= !flag };
         match number {
             1 => put.key = value.bytes(),
             2 => put.value = value.bytes(),
             3 => put.lease = value.number(),
-            4 => set(flag::BEFORE),
+            4 => set(flag::PREV_KV),
             5 => set(flag::KEEP_VALUE),
             6 => set(flag::KEEP_LEASE),
             _ => {}
         }
     }
-    check_parsed(&all)?;
+    check_parsed(&reader)?;
     check_key(put.key)?;
     if put.flags & flag::KEEP_VALUE != 0 && !put.value.is_empty() {
         return Err(VALUE_PROVIDED);
@@ -40,24 +40,24 @@ pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Refusal> {
     Ok(put)
 }
 
-pub fn parse_delete(message: &[u8]) -> Result<Delete, Refusal> {
+pub fn parse_delete(message: &[u8]) -> Result<Delete, Rejection> {
     let mut delete = Delete::default();
-    let mut all = fields(message);
-    for (number, value) in &mut all {
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
         match number {
             1 => delete.key = value.bytes().to_vec(),
             2 => delete.end = value.bytes().to_vec(),
-            3 => delete.flags = u16::from(value.number() != 0) * flag::BEFORE,
+            3 => delete.flags = u16::from(value.number() != 0) * flag::PREV_KV,
             _ => {}
         }
     }
-    check_parsed(&all)?;
+    check_parsed(&reader)?;
     check_key(&delete.key)?;
     Ok(delete)
 }
 
 /// Adds the number of compares and operations to `steps`, even if it fails.
-pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Refusal> {
+pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Rejection> {
     let mut nodes = Vec::new();
     parse_node(message, TXN_MAX, &mut nodes, steps)?;
     let txn = Txn { nodes };
@@ -66,58 +66,59 @@ pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Refusal> {
 
 /// Recognises, without copying, a transaction that puts a key if it has a given mod revision and optionally reads it otherwise.
 /// Returns `None` for any other message.
-pub fn parse_guarded(message: &[u8]) -> Option<Guarded<'_>> {
+pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     let [mut compare, mut then, mut otherwise] = [None; 3];
-    let mut all = fields(message);
-    for (number, value) in &mut all {
-        let place = match number {
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
+        let slot = match number {
             COMPARE => &mut compare,
-            THEN => &mut then,
-            OTHERWISE => &mut otherwise,
+            SUCCESS => &mut then,
+            FAILURE => &mut otherwise,
             _ => continue,
         };
-        if place.replace(value.bytes()).is_some() {
+        if slot.replace(value.bytes()).is_some() {
             return None;
         }
     }
-    let (arm::PUT, put) = arm_of(then?)? else { return None };
+    let (op_field::PUT, put) = parse_oneof(then?)? else { return None };
     let put = parse_put(put).ok()?;
-    let (mut of, mut target, mut revision) = (&[][..], 0, 0);
-    let mut guard = fields(compare?);
-    for (number, value) in &mut guard {
+    let (mut compare_key, mut target, mut revision) = (&[][..], 0, 0);
+    let mut compare_fields = fields(compare?);
+    for (number, value) in &mut compare_fields {
         match number {
             1 if value.number() == 0 => {} // The comparison must be EQUAL.
             2 => target = value.number(),
-            3 => of = value.bytes(),
+            3 => compare_key = value.bytes(),
             6 => revision = value.number(),
             _ => return None,
         }
     }
-    if of != put.key || target != 2 || (revision as i64) < 0 {
+    if compare_key != put.key || target != 2 || (revision as i64) < 0 {
         return None;
     }
-    let gets = match otherwise.map(arm_of) {
+    let get_on_failure = match otherwise.map(parse_oneof) {
         None => false,
-        Some(Some((arm::RANGE, get))) => {
+        Some(Some((op_field::RANGE, get))) => {
             let mut get = fields(get);
-            let is_key = get.next().is_some_and(|(number, value)| number == 1 && value.bytes() == put.key);
-            if !is_key || get.next().is_some() || !get.is_sound() {
+            let is_same_key =
+                get.next().is_some_and(|(number, value)| number == 1 && value.bytes() == put.key);
+            if !is_same_key || get.next().is_some() || !get.is_valid() {
                 return None;
             }
             true
         }
         Some(_) => return None,
     };
-    let is_sound = all.is_sound() && guard.is_sound();
-    is_sound.then_some(Guarded { put, revision, gets })
+    let is_valid = reader.is_valid() && compare_fields.is_valid();
+    is_valid.then_some(GuardedPut { put, revision, get_on_failure })
 }
 
 /// The field numbers of a `TxnRequest`.
 const COMPARE: u64 = 1;
-const THEN: u64 = 2;
-const OTHERWISE: u64 = 3;
+const SUCCESS: u64 = 2;
+const FAILURE: u64 = 3;
 /// The oneof field numbers of `RequestOp` and `ResponseOp`.
-pub(crate) mod arm {
+pub(crate) mod op_field {
     pub const RANGE: u64 = 1;
     pub const PUT: u64 = 2;
     pub const DELETE: u64 = 3;
@@ -130,140 +131,140 @@ fn parse_node(
     budget: usize,
     nodes: &mut Vec<Node>,
     steps: &mut usize,
-) -> Result<u32, Refusal> {
-    let mut all = fields(message);
-    let mut widths = [0; 4];
-    for (number, _) in &mut all {
-        if let Some(width) = widths.get_mut(number as usize) {
-            *width += 1;
+) -> Result<u32, Rejection> {
+    let mut reader = fields(message);
+    let mut counts = [0; 4];
+    for (number, _) in &mut reader {
+        if let Some(count) = counts.get_mut(number as usize) {
+            *count += 1;
         }
     }
-    check_parsed(&all)?;
-    let left = budget.checked_sub(widths.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
-    *steps += widths[1..].iter().sum::<usize>();
+    check_parsed(&reader)?;
+    let remaining = budget.checked_sub(counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
+    *steps += counts[1..].iter().sum::<usize>();
     if *steps > ops::TXN_STEPS_MAX {
         return Err(TOO_MANY_OPS);
     }
-    let at = nodes.len();
+    let index = nodes.len();
     nodes.push(Node::default());
-    let of = |wanted: u64| fields(message).filter(move |(number, _)| *number == wanted);
-    for (_, compare) in of(COMPARE) {
-        nodes[at].compares.push(parse_compare(compare.bytes())?);
+    let fields_numbered = |field: u64| fields(message).filter(move |(number, _)| *number == field);
+    for (_, compare) in fields_numbered(COMPARE) {
+        nodes[index].compares.push(parse_compare(compare.bytes())?);
     }
-    for wanted in [THEN, OTHERWISE] {
-        for (_, op) in of(wanted) {
-            let step = parse_step(op.bytes(), left, nodes, steps)?;
-            let node = &mut nodes[at];
-            if wanted == THEN { &mut node.then } else { &mut node.otherwise }.push(step);
+    for field in [SUCCESS, FAILURE] {
+        for (_, op) in fields_numbered(field) {
+            let step = parse_step(op.bytes(), remaining, nodes, steps)?;
+            let node = &mut nodes[index];
+            if field == SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
         }
     }
-    Ok(at as u32)
+    Ok(index as u32)
 }
 
 /// Returns the oneof field number of an operation and the message in that field.
-fn arm_of(op: &[u8]) -> Option<(u64, &[u8])> {
-    let arms = fields(op).filter(|(number, _)| (arm::RANGE..=arm::TXN).contains(number));
-    arms.last().map(|(number, value)| (number, value.bytes()))
+fn parse_oneof(op: &[u8]) -> Option<(u64, &[u8])> {
+    let variants = fields(op).filter(|(number, _)| (op_field::RANGE..=op_field::TXN).contains(number));
+    variants.last().map(|(number, value)| (number, value.bytes()))
 }
 
-fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<Step, Refusal> {
-    Ok(match arm_of(op) {
-        Some((arm::RANGE, message)) => {
+fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<Step, Rejection> {
+    Ok(match parse_oneof(op) {
+        Some((op_field::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
-            Step::Range(options.step(key, end))
+            Step::Range(options.to_txn_step(key, end))
         }
-        Some((arm::PUT, message)) => {
+        Some((op_field::PUT, message)) => {
             let PutRef { key, value, lease, flags } = parse_put(message)?;
             Step::Put(Put { key: key.to_vec(), value: value.to_vec(), lease, flags })
         }
-        Some((arm::DELETE, message)) => Step::Delete(parse_delete(message)?),
+        Some((op_field::DELETE, message)) => Step::Delete(parse_delete(message)?),
         Some((_, message)) => Step::Node(parse_node(message, budget, nodes, steps)?),
         None => return Err(KEY_NOT_FOUND),
     })
 }
 
-fn parse_compare(message: &[u8]) -> Result<Compare, Refusal> {
+fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
     let (mut key, mut end, mut result, mut target) = (&[][..], &[][..], 0, 0);
-    let mut against = (0, Value::Number(0));
-    let mut all = fields(message);
-    for (number, value) in &mut all {
+    let mut operand = (0, Value::Varint(0));
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
         match number {
             1 => result = value.number() as i32,
             2 => target = value.number() as i32,
             3 => key = value.bytes(),
-            4..=8 => against = (number, value),
+            4..=8 => operand = (number, value),
             64 => end = value.bytes(),
             _ => {}
         }
     }
-    check_parsed(&all)?;
+    check_parsed(&reader)?;
     check_key(key)?;
     // Each target has its own oneof field. A value in another field counts as zero.
-    let arm = if (0..=4).contains(&target) { [4, 5, 6, 7, 8][target as usize] } else { 0 };
-    let value = if against.0 == arm { against.1 } else { Value::Number(0) };
-    let must_be = match result {
-        0 => Must::Equal,
-        1 => Must::Greater,
-        2 => Must::Less,
-        _ => Must::NotEqual,
+    let operand_field = if (0..=4).contains(&target) { [4, 5, 6, 7, 8][target as usize] } else { 0 };
+    let value = if operand.0 == operand_field { operand.1 } else { Value::Varint(0) };
+    let op = match result {
+        0 => CompareOp::Equal,
+        1 => CompareOp::Greater,
+        2 => CompareOp::Less,
+        _ => CompareOp::NotEqual,
     };
     let number = value.number();
     // Versions and revisions are never negative. Lease ids can be.
-    let is_below = target != 4 && (number as i64) < 0;
-    let (must_be, target) = match target {
-        3 if !(0..=3).contains(&result) => (Must::NotEqual, Target::Version(0)), // An absent key fails any value test.
-        _ if !(0..=3).contains(&result) => always(true),
-        3 => (must_be, Target::Value(value.bytes().to_vec())),
-        4 => (must_be, Target::Lease(number)),
-        _ if is_below => always(matches!(must_be, Must::Greater | Must::NotEqual)),
-        0 => (must_be, Target::Version(number)),
-        1 => (must_be, Target::Create(number)),
-        2 => (must_be, Target::Mod(number)),
-        _ => always(must_be == Must::Equal),
+    let is_negative = target != 4 && (number as i64) < 0;
+    let (op, target) = match target {
+        3 if !(0..=3).contains(&result) => (CompareOp::NotEqual, Target::Version(0)), // An absent key fails any value test.
+        _ if !(0..=3).contains(&result) => constant_compare(true),
+        3 => (op, Target::Value(value.bytes().to_vec())),
+        4 => (op, Target::Lease(number)),
+        _ if is_negative => constant_compare(matches!(op, CompareOp::Greater | CompareOp::NotEqual)),
+        0 => (op, Target::Version(number)),
+        1 => (op, Target::Create(number)),
+        2 => (op, Target::Mod(number)),
+        _ => constant_compare(op == CompareOp::Equal),
     };
-    Ok(Compare { key: key.to_vec(), end: end.to_vec(), must_be, target })
+    Ok(Compare { key: key.to_vec(), end: end.to_vec(), op, target })
 }
 
 /// A comparison with a constant result. It compares with a version that no key has.
-fn always(holds: bool) -> (Must, Target) {
-    (if holds { Must::NotEqual } else { Must::Equal }, Target::Version(u64::MAX))
+fn constant_compare(result: bool) -> (CompareOp, Target) {
+    (if result { CompareOp::NotEqual } else { CompareOp::Equal }, Target::Version(u64::MAX))
 }
 
 /// Encodes an operation as a command payload, and runs the realm's static checks, such as that for duplicate keys.
-pub fn encode(op: Op) -> Result<Vec<u8>, Refusal> {
+pub fn encode(op: Op) -> Result<Vec<u8>, Rejection> {
     let payload = op.encode();
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
         Some(Ok(())) => Ok(payload),
         Some(Err(status)) => Err(status.into()),
-        None => Err(refusal(code::INTERNAL, "the request could not be encoded as a command")),
+        None => Err(rpc_error(code::INTERNAL, "the request could not be encoded as a command")),
     }
 }
 
-/// Encodes a put, delete or transaction request as a command payload. `arm` is its field number in a `RequestOp`.
-pub fn command(arm: u64, message: &[u8]) -> Result<Vec<u8>, Refusal> {
-    match arm {
-        arm::PUT => {
+/// Encodes a put, delete or transaction request as a command payload. `op_field` is its field number in a `RequestOp`.
+pub fn encode_command(op_field: u64, message: &[u8]) -> Result<Vec<u8>, Rejection> {
+    match op_field {
+        op_field::PUT => {
             let PutRef { key, value, lease, flags } = parse_put(message)?;
             let mut payload = Vec::new();
             ops::write_put(&mut payload, key, value, lease, flags);
             Ok(payload)
         }
-        arm::DELETE => encode(Op::Delete(parse_delete(message)?)),
+        op_field::DELETE => encode(Op::Delete(parse_delete(message)?)),
         _ => encode(Op::Txn(parse_txn(message, &mut 0)?)),
     }
 }
 
-pub fn parse_grant(message: &[u8]) -> Result<Grant, Refusal> {
+pub fn parse_grant(message: &[u8]) -> Result<Grant, Rejection> {
     let (mut ttl_s, mut lease) = (0, 0);
-    let mut all = fields(message);
-    for (number, value) in &mut all {
+    let mut reader = fields(message);
+    for (number, value) in &mut reader {
         match number {
             1 => ttl_s = value.number() as i64,
             2 => lease = value.number(),
             _ => {}
         }
     }
-    check_parsed(&all)?;
+    check_parsed(&reader)?;
     if ttl_s > TTL_S_MAX as i64 {
         return Err(LEASE_TOO_LONG);
     }
@@ -271,73 +272,78 @@ pub fn parse_grant(message: &[u8]) -> Result<Grant, Refusal> {
 }
 
 /// Appends the fields of a `PutResponse` that follow the header.
-pub fn put_put(out: &mut Vec<u8>, reply: &Reply<'_>) {
-    if let Some(before) = Record::all(reply.body).next() {
-        put_record(out, 2, &before);
+pub fn write_put_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
+    if let Some(previous) = Record::decode_all(reply.body).next() {
+        put_record(out, 2, &previous);
     }
 }
 
 /// Appends the fields of a `DeleteRangeResponse` that follow the header.
-pub fn put_delete(out: &mut Vec<u8>, reply: &Reply<'_>) {
+pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let (deleted, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
     put_number(out, 2, u64::from_le_bytes(*deleted));
-    Record::all(records).for_each(|before| put_record(out, 3, &before));
+    Record::decode_all(records).for_each(|previous| put_record(out, 3, &previous));
 }
 
 /// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of each step's reply.
-pub fn put_txn(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
+pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);
     put_number(out, 2, u64::from(succeeded));
-    let (branch, mut rest) = (if succeeded { THEN } else { OTHERWISE }, reply.body);
+    let (branch, mut rest) = (if succeeded { SUCCESS } else { FAILURE }, reply.body);
     for (_, op) in fields(request).filter(|(number, _)| *number == branch) {
-        let Some((arm, request)) = arm_of(op.bytes()) else { continue };
-        let Some(step) = Reply::take(&mut rest) else { return };
-        put_message(out, 3, |out| put_message(out, arm as u8, |out| put_step(out, arm, request, &step)));
+        let Some((op_field, request)) = parse_oneof(op.bytes()) else { continue };
+        let Some(step) = Reply::decode(&mut rest) else { return };
+        put_message(out, 3, |out| {
+            put_message(out, op_field as u8, |out| write_op_response(out, op_field, request, &step))
+        });
     }
 }
 
-/// Whether the realm has cut the result of any step of a transaction.
+/// Whether the realm has truncated the result of any step of a transaction.
 pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
-    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 { THEN } else { OTHERWISE };
+    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 { SUCCESS } else { FAILURE };
     let mut steps =
-        fields(request).filter(|(number, _)| *number == branch).filter_map(|(_, op)| arm_of(op.bytes()));
+        fields(request).filter(|(number, _)| *number == branch).filter_map(|(_, op)| parse_oneof(op.bytes()));
     let mut rest = reply.body;
-    steps.any(|(arm, request)| {
-        Reply::take(&mut rest).is_some_and(|step| {
-            step.flags & reply_flag::PARTIAL != 0 || arm == arm::TXN && is_txn_partial(request, &step)
+    steps.any(|(op_field, request)| {
+        Reply::decode(&mut rest).is_some_and(|step| {
+            step.flags & reply_flag::PARTIAL != 0
+                || op_field == op_field::TXN && is_txn_partial(request, &step)
         })
     })
 }
 
-/// Like `put_txn`, for a transaction that `parse_guarded` has recognised.
-pub fn put_guarded(out: &mut Vec<u8>, reply: &Reply<'_>) {
+/// Like `write_txn_response`, for a transaction that `parse_guarded` has recognised.
+pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0 || planted::is(Bug::SaySucceeded);
     put_number(out, 2, u64::from(succeeded));
-    let Some(step) = Reply::take(&mut &reply.body[..]) else { return };
-    let arm = if succeeded { arm::PUT } else { arm::RANGE };
+    let Some(step) = Reply::decode(&mut &reply.body[..]) else { return };
+    let op_field = if succeeded { op_field::PUT } else { op_field::RANGE };
     put_message(out, 3, |out| {
-        put_message(out, arm as u8, |out| {
+        put_message(out, op_field as u8, |out| {
             put_revision(out, step.revision);
-            match Found::open(step.body).filter(|_| !succeeded) {
-                Some(found) => RangeOptions::default().put(out, found.bytes, found.count),
-                None => put_put(out, &step),
+            match RangeResult::parse(step.body).filter(|_| !succeeded) {
+                Some(parsed) => RangeOptions::default().put_response(out, parsed.bytes, parsed.count),
+                None => write_put_response(out, &step),
             }
         });
     });
 }
 
-fn put_step(out: &mut Vec<u8>, arm: u64, request: &[u8], step: &Reply<'_>) {
-    if arm == arm::TXN {
+fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Reply<'_>) {
+    if op_field == op_field::TXN {
         put_message(out, 1, |_| {});
-        return put_txn(out, request, step);
+        return write_txn_response(out, request, step);
     }
     put_revision(out, step.revision);
-    match arm {
-        arm::PUT => put_put(out, step),
-        arm::DELETE => put_delete(out, step),
+    match op_field {
+        op_field::PUT => write_put_response(out, step),
+        op_field::DELETE => write_delete_response(out, step),
         _ => {
-            if let (Ok((_, _, options)), Some(found)) = (range::parse(request), Found::open(step.body)) {
-                options.put(out, found.bytes, found.count);
+            if let (Ok((_, _, options)), Some(parsed)) =
+                (range::parse(request), RangeResult::parse(step.body))
+            {
+                options.put_response(out, parsed.bytes, parsed.count);
             }
         }
     }
@@ -346,35 +352,35 @@ fn put_step(out: &mut Vec<u8>, arm: u64, request: &[u8], step: &Reply<'_>) {
 #[cfg(test)]
 mod tests {
     use quorate_base::Rng;
-    use quorate_realms::kv::ops::{RECORD, Write};
+    use quorate_realms::kv::ops::{RECORD_HEADER_BYTES, Write};
     use quorate_realms::reply::{self, Status};
     use quorate_wire::protobuf::{put_bytes, put_message};
 
     use super::*;
 
-    /// Draws a transaction like those of Kubernetes, sometimes with an extra, missing or changed field.
-    fn draw(rng: &mut Rng) -> Vec<u8> {
+    /// Generates a Kubernetes-style transaction, sometimes with an extra, missing or changed field.
+    fn random_txn(rng: &mut Rng) -> Vec<u8> {
         let mut message = Vec::new();
         let key = |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
-        let seldom = |rng: &mut Rng| rng.chance(0.05);
+        let rarely = |rng: &mut Rng| rng.chance(0.05);
         put_message(&mut message, 1, |out| {
-            put_number(out, 1, u64::from(seldom(rng)));
-            put_number(out, 2, if seldom(rng) { rng.below(5) } else { 2 });
+            put_number(out, 1, u64::from(rarely(rng)));
+            put_number(out, 2, if rarely(rng) { rng.below(5) } else { 2 });
             put_bytes(out, 3, key(rng));
             put_number(
                 out,
-                if seldom(rng) { 4 } else { 6 },
-                if seldom(rng) { u64::MAX } else { rng.below(9) },
+                if rarely(rng) { 4 } else { 6 },
+                if rarely(rng) { u64::MAX } else { rng.below(9) },
             );
-            put_bytes(out, 64, if seldom(rng) { b"c" } else { b"" });
+            put_bytes(out, 64, if rarely(rng) { b"c" } else { b"" });
         });
-        for _ in 0..if seldom(rng) { 2 } else { 1 } {
+        for _ in 0..if rarely(rng) { 2 } else { 1 } {
             put_message(&mut message, 2, |out| {
-                put_message(out, if seldom(rng) { 3 } else { 2 }, |out| {
+                put_message(out, if rarely(rng) { 3 } else { 2 }, |out| {
                     put_bytes(out, 1, key(rng));
                     put_bytes(out, 2, &vec![7; rng.below(300) as usize]);
                     put_number(out, 3, rng.below(2));
-                    put_number(out, 4 + rng.below(3) as u8, u64::from(seldom(rng)));
+                    put_number(out, 4 + rng.below(3) as u8, u64::from(rarely(rng)));
                 });
             });
         }
@@ -382,11 +388,11 @@ mod tests {
             put_message(&mut message, 3, |out| {
                 put_message(out, 1, |out| {
                     put_bytes(out, 1, key(rng));
-                    put_number(out, 3 + rng.below(6) as u8, u64::from(seldom(rng)));
+                    put_number(out, 3 + rng.below(6) as u8, u64::from(rarely(rng)));
                 });
             });
         }
-        if seldom(rng) {
+        if rarely(rng) {
             message.truncate(rng.below(message.len() as u64) as usize);
         }
         message
@@ -394,37 +400,37 @@ mod tests {
 
     #[test]
     fn a_guarded_put_equals_its_transaction() {
-        let (mut rng, mut guarded) = (Rng::new(8), 0);
+        let (mut rng, mut guarded_count) = (Rng::new(8), 0);
         for _ in 0..20_000 {
-            let message = draw(&mut rng);
-            let Some(found) = parse_guarded(&message) else { continue };
+            let message = random_txn(&mut rng);
+            let Some(parsed) = parse_guarded(&message) else { continue };
             let txn = Op::Txn(parse_txn(&message, &mut 0).unwrap());
-            assert_eq!(Guarded::of(Write::open(&encode(txn).unwrap()).unwrap()), Some(found));
-            guarded += 1;
+            assert_eq!(GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()), Some(parsed));
+            guarded_count += 1;
 
             // Both encoders produce the same response, for either branch.
             let (mut body, branch) = (Vec::new(), rng.chance(0.5));
-            let mut record = vec![0; RECORD];
+            let mut record = vec![0; RECORD_HEADER_BYTES];
             record.extend_from_slice(b"k");
             (record[32], record[8]) = (1, 5);
-            record.resize(RECORD + 8, 0);
-            if branch || found.gets {
+            record.resize(RECORD_HEADER_BYTES + 8, 0);
+            if branch || parsed.get_on_failure {
                 let start = reply::begin(&mut body);
                 if !branch {
                     body.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
                 }
-                if !branch || found.put.flags != 0 {
+                if !branch || parsed.put.flags != 0 {
                     body.extend_from_slice(&record);
                 }
                 reply::finish(&mut body, start, Status::Ok, 0, 9);
             }
             let flags = if branch { reply_flag::SUCCEEDED } else { 0 };
             let reply = Reply { status: Status::Ok, flags, revision: 9, body: &body };
-            let [mut one, mut other] = [Vec::new(), Vec::new()];
-            put_guarded(&mut one, &reply);
-            put_txn(&mut other, &message, &reply);
-            assert_eq!(one, other);
+            let [mut actual, mut expected] = [Vec::new(), Vec::new()];
+            write_guarded_response(&mut actual, &reply);
+            write_txn_response(&mut expected, &message, &reply);
+            assert_eq!(actual, expected);
         }
-        assert!((5_000..18_000).contains(&guarded), "{guarded} of them");
+        assert!((5_000..18_000).contains(&guarded_count), "{guarded_count} of them");
     }
 }

@@ -1,15 +1,15 @@
-//! The metrics that the lanes count.
+//! Exports the per-edge call metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_observe::{Buckets, Counter, Kind, Text};
+use quorate_observe::{Buckets, Counter, Kind, MetricsWriter};
 
-use super::{CODES, Calls, Counts};
-use crate::codec::calls::{METHODS, Method};
+use super::{CODE_NAMES, EdgeMetrics, MethodMetrics};
+use crate::codec::methods::{METHODS, Method};
 
 /// etcd's names for the requests that pass through its log.
-const LOGGED: [(Method, &str); 8] = [
+const LOGGED_METHODS: [(Method, &str); 8] = [
     (Method::Put, "Put"),
     (Method::DeleteRange, "DeleteRange"),
     (Method::Txn, "Txn"),
@@ -20,62 +20,67 @@ const LOGGED: [(Method, &str); 8] = [
     (Method::Authenticate, "Authenticate"),
 ];
 
-/// Histograms that are the durations of one method's successful calls.
-const DURATIONS: [(Method, &str); 4] = [
+/// etcd histograms that are derived from the latency of one method's successful calls.
+const DURATION_METRICS: [(Method, &str); 4] = [
     (Method::Hash, "etcd_mvcc_hash_duration_seconds"),
     (Method::HashKv, "etcd_mvcc_hash_rev_duration_seconds"),
     (Method::Snapshot, "etcd_disk_backend_snapshot_duration_seconds"),
     (Method::Defragment, "etcd_disk_backend_defrag_duration_seconds"),
 ];
 
-struct Lanes<'a>(&'a [Arc<Counts>]);
+struct AllEdges<'a>(&'a [Arc<EdgeMetrics>]);
 
-impl Lanes<'_> {
-    fn sum(&self, counter: impl Fn(&Counts) -> &Counter) -> u64 {
-        self.0.iter().map(|lane| counter(lane).read()).sum()
+impl AllEdges<'_> {
+    fn sum(&self, counter: impl Fn(&EdgeMetrics) -> &Counter) -> u64 {
+        self.0.iter().map(|edge| counter(edge).read()).sum()
     }
 
-    fn of(&self, method: Method, counter: impl Fn(&Calls) -> &Counter) -> u64 {
-        self.sum(|lane| counter(&lane.calls[method as usize]))
+    fn method_sum(&self, method: Method, counter: impl Fn(&MethodMetrics) -> &Counter) -> u64 {
+        self.sum(|edge| counter(&edge.calls[method as usize]))
     }
 
     fn started(&self, method: Method) -> u64 {
-        self.of(method, |calls| &calls.started)
+        self.method_sum(method, |calls| &calls.started)
     }
 
-    fn running(&self, method: Method) -> u64 {
-        let ended = (0..CODES.len()).map(|code| self.of(method, |calls| &calls.ended[code])).sum();
-        self.started(method).saturating_sub(ended)
+    fn in_flight(&self, method: Method) -> u64 {
+        let finished =
+            (0..CODE_NAMES.len()).map(|code| self.method_sum(method, |calls| &calls.finished[code])).sum();
+        self.started(method).saturating_sub(finished)
     }
 
-    fn took(&self, method: Method, has_succeeded: bool) -> impl Iterator<Item = &Buckets> + Clone {
-        self.0.iter().map(move |lane| &lane.calls[method as usize].took[usize::from(has_succeeded)])
+    fn durations(&self, method: Method, has_succeeded: bool) -> impl Iterator<Item = &Buckets> + Clone {
+        self.0.iter().map(move |edge| &edge.calls[method as usize].durations[usize::from(has_succeeded)])
     }
 }
 
-/// Writes the counters of all lanes.
-pub fn write(text: &mut Text, lanes: &[Arc<Counts>]) {
-    for (nth, lane) in lanes.iter().enumerate() {
-        let label = [("lane", &*nth.to_string())];
-        lane.limits.all().for_each(|number| text.number("etcd", number, &label));
+/// Writes the counters of all edges.
+pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
+    for (index, edge) in edges.iter().enumerate() {
+        let label = [("lane", &*index.to_string())];
+        edge.limits.all().for_each(|metric| writer.metric("etcd", metric, &label));
     }
-    let lanes = Lanes(lanes);
-    let succeeded = |method| lanes.of(method, |calls| &calls.ended[0]);
-    let (within, reads, _) = Buckets::read(lanes.took(Method::Range, true));
-    let slow_reads = reads - within.iter().find(|bucket| bucket.0 >= 0.5).map_or(reads, |bucket| bucket.1);
+    let edges = AllEdges(edges);
+    let succeeded = |method| edges.method_sum(method, |calls| &calls.finished[0]);
+    let (buckets, reads, _) = Buckets::aggregate(edges.durations(Method::Range, true));
+    let slow_reads = reads - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(reads, |bucket| bucket.1);
     for (name, help, value) in [
         (
             "server_leader_changes_seen_total",
             "Leader changes that this node has seen.",
-            lanes.sum(|lane| &lane.leaders),
+            edges.sum(|edge| &edge.leader_changes),
         ),
         (
             "network_client_grpc_received_bytes_total",
             "Message bytes from clients.",
-            lanes.sum(|lane| &lane.received),
+            edges.sum(|edge| &edge.received_bytes),
         ),
-        ("network_client_grpc_sent_bytes_total", "Message bytes to clients.", lanes.sum(|lane| &lane.sent)),
-        ("debugging_mvcc_events_total", "Events sent to watchers.", lanes.sum(|lane| &lane.events)),
+        (
+            "network_client_grpc_sent_bytes_total",
+            "Message bytes to clients.",
+            edges.sum(|edge| &edge.sent_bytes),
+        ),
+        ("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events)),
         (
             "mvcc_range_total",
             "Ranges that this member has served.",
@@ -89,109 +94,125 @@ pub fn write(text: &mut Text, lanes: &[Arc<Counts>]) {
             succeeded(Method::MemberPromote),
         ),
     ] {
-        text.named(Kind::Total, &format!("etcd_{name}"), help, &[], value);
+        writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
     }
-    let readers = [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
+    let read_methods = [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
     for (name, help, value) in [
-        ("debugging_mvcc_watcher_total", "Number of watches.", lanes.sum(|lane| &lane.limits.watches)),
-        ("debugging_mvcc_watch_stream_total", "Number of watch streams.", lanes.running(Method::Watch)),
+        ("debugging_mvcc_watcher_total", "Number of watches.", edges.sum(|edge| &edge.limits.watches)),
+        ("debugging_mvcc_watch_stream_total", "Number of watch streams.", edges.in_flight(Method::Watch)),
         (
             "mvcc_db_open_read_transactions",
             "Reads in progress.",
-            readers.map(|method| lanes.running(method)).iter().sum(),
+            read_methods.map(|method| edges.in_flight(method)).iter().sum(),
         ),
     ] {
-        text.foreign(&format!("etcd_{name}"), help, value);
+        writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
     }
-    write_durations(text, &lanes);
-    write_methods(text, &lanes);
-    write_probes(text, &lanes);
+    write_durations(writer, &edges);
+    write_methods(writer, &edges);
+    write_probes(writer, &edges);
 }
 
-fn write_durations(text: &mut Text, lanes: &Lanes<'_>) {
+fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let help = "From the arrival of a request to its response.";
     for (has_succeeded, success) in [(true, "true"), (false, "false")] {
-        let took = |method| lanes.took(method, has_succeeded);
-        text.bounded(
+        let durations = |method| edges.durations(method, has_succeeded);
+        writer.merged_histogram(
             "etcd_server_range_duration_seconds",
             help,
             &[("success", success)],
-            took(Method::Range),
+            durations(Method::Range),
         );
-        for (method, op) in LOGGED {
+        for (method, op) in LOGGED_METHODS {
             let labels = [("op", op), ("success", success), ("version", "v3")];
-            text.bounded("etcd_server_apply_duration_seconds", help, &labels, took(method));
+            writer.merged_histogram("etcd_server_apply_duration_seconds", help, &labels, durations(method));
         }
-        for (method, kind) in LOGGED.into_iter().chain([(Method::Range, "Range")]) {
+        for (method, kind) in LOGGED_METHODS.into_iter().chain([(Method::Range, "Range")]) {
             let labels = [("success", success), ("type", kind)];
-            text.bounded("etcd_server_request_duration_seconds", help, &labels, took(method));
+            writer.merged_histogram("etcd_server_request_duration_seconds", help, &labels, durations(method));
         }
     }
-    for (method, name) in DURATIONS {
-        text.cumulative(name, help, &[], Buckets::read(lanes.took(method, true)));
+    for (method, name) in DURATION_METRICS {
+        writer.cumulative_histogram(name, help, &[], Buckets::aggregate(edges.durations(method, true)));
     }
 }
 
-fn write_methods(text: &mut Text, lanes: &Lanes<'_>) {
+fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let mut requests = [0; 2];
     for &(method, service, name) in METHODS {
         let kind = match method {
-            _ if method.is_stream() => "bidi_stream",
-            _ if method.is_poured() => "server_stream",
+            _ if method.is_bidi_stream() => "bidi_stream",
+            _ if method.is_server_stream() => "server_stream",
             _ => "unary",
         };
         let mut labels = vec![("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
-        let started = lanes.started(method);
+        let started = edges.started(method);
         requests[usize::from(kind != "unary")] += started;
         for (name, help, value) in [
             ("grpc_server_started_total", "Calls started.", started),
             (
                 "grpc_server_msg_received_total",
                 "Messages received.",
-                lanes.of(method, |calls| &calls.received),
+                edges.method_sum(method, |calls| &calls.messages_received),
             ),
-            ("grpc_server_msg_sent_total", "Messages sent.", lanes.of(method, |calls| &calls.sent)),
+            (
+                "grpc_server_msg_sent_total",
+                "Messages sent.",
+                edges.method_sum(method, |calls| &calls.messages_sent),
+            ),
         ] {
-            text.named(Kind::Total, name, help, &labels, value);
+            writer.unprefixed(Kind::Total, name, help, &labels, value);
         }
         if started == 0 {
             continue; // Series for unused methods would fill most of the page.
         }
-        let took = lanes.took(method, true).chain(lanes.took(method, false));
-        text.bounded("grpc_server_handling_seconds", "Duration of calls.", &labels, took);
+        let durations = edges.durations(method, true).chain(edges.durations(method, false));
+        writer.merged_histogram("grpc_server_handling_seconds", "Duration of calls.", &labels, durations);
         labels.insert(0, ("grpc_code", ""));
-        for (code, name) in CODES.iter().enumerate() {
+        for (code, name) in CODE_NAMES.iter().enumerate() {
             labels[0].1 = name;
-            let ended = lanes.of(method, |calls| &calls.ended[code]);
-            text.named(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, ended);
+            let finished = edges.method_sum(method, |calls| &calls.finished[code]);
+            writer.unprefixed(
+                Kind::Total,
+                "grpc_server_handled_total",
+                "Calls completed.",
+                &labels,
+                finished,
+            );
         }
     }
     for (kind, count) in ["unary", "stream"].into_iter().zip(requests) {
         let labels = [("client_api_version", "unknown"), ("type", kind)];
-        text.named(Kind::Total, "etcd_server_client_requests_total", "Calls of clients.", &labels, count);
+        writer.unprefixed(
+            Kind::Total,
+            "etcd_server_client_requests_total",
+            "Calls of clients.",
+            &labels,
+            count,
+        );
     }
 }
 
-fn write_probes(text: &mut Text, lanes: &Lanes<'_>) {
-    let mut all = BTreeMap::<_, (bool, [u64; 2])>::from([(("health", ""), Default::default())]);
-    for lane in lanes.0 {
+fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
+    let mut totals = BTreeMap::<_, (bool, [u64; 2])>::from([(("health", ""), Default::default())]);
+    for edge in edges.0 {
         for &(page, check, has_passed, [failed, passed]) in
-            lane.probes.lock().expect("the lock is not poisoned").iter()
+            edge.probes.lock().expect("the lock is not poisoned").iter()
         {
-            let sum = all.entry((page, check)).or_default();
-            *sum = (has_passed, [sum.1[0] + failed, sum.1[1] + passed]);
+            let total = totals.entry((page, check)).or_default();
+            *total = (has_passed, [total.1[0] + failed, total.1[1] + passed]);
         }
     }
-    for ((page, check), (has_passed, [failed, passed])) in all {
+    for ((page, check), (has_passed, [failed, passed])) in totals {
         if page == "health" {
-            text.named(
+            writer.unprefixed(
                 Kind::Total,
                 "etcd_server_health_success",
                 "Requests for /health that passed.",
                 &[],
                 passed,
             );
-            text.named(
+            writer.unprefixed(
                 Kind::Total,
                 "etcd_server_health_failures",
                 "Requests for /health that failed.",
@@ -201,7 +222,7 @@ fn write_probes(text: &mut Text, lanes: &Lanes<'_>) {
             continue;
         }
         let labels = [("name", check), ("type", page)];
-        text.named(
+        writer.unprefixed(
             Kind::Gauge,
             "etcd_server_healthcheck",
             "1 if the check passed last.",
@@ -210,7 +231,7 @@ fn write_probes(text: &mut Text, lanes: &Lanes<'_>) {
         );
         for (status, count) in [("success", passed), ("error", failed)] {
             let labels = [("name", check), ("status", status), ("type", page)];
-            text.named(
+            writer.unprefixed(
                 Kind::Total,
                 "etcd_server_healthchecks_total",
                 "Results of the check.",

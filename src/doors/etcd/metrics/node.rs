@@ -1,17 +1,17 @@
 //! The metrics of the state, the pipeline and the links to peers.
 
 use quorate_base::NodeId;
-use quorate_door::{Counted, Standing};
-use quorate_observe::{Buckets, Kind, Text};
-use quorate_realms::kv::activity::{Activity, TTL_CLASSES};
+use quorate_door::{ClusterView, NodeMetrics};
+use quorate_observe::{Buckets, Kind, MetricsWriter};
+use quorate_realms::kv::activity::{Activity, TTL_BUCKETS};
 use quorate_realms::reply::Reply;
 
 use crate::codec::records::{Header, member_id};
-use crate::config::{VERSION, minor};
+use crate::config::{VERSION, cluster_version};
 use crate::realm::Totals;
 
-/// Counters and gauges of things that never happen here. They stay at 0, so that queries which combine them with others work.
-const NEVER: [(Kind, &str, &str); 3] = [
+/// etcd metrics that do not apply to this server. They are exported as 0 so that queries that refer to them still work.
+const ALWAYS_ZERO: [(Kind, &str, &str); 3] = [
     (Kind::Gauge, "etcd_disk_defrag_inflight", "Always 0: there is nothing to defragment."),
     (Kind::Gauge, "etcd_debugging_mvcc_pending_events_total", "Always 0: events are not queued."),
     (
@@ -25,15 +25,15 @@ const NEVER: [(Kind, &str, &str); 3] = [
 #[derive(Debug)]
 pub struct Scrape {
     has_leader: bool,
-    leads: bool,
-    learns: bool,
+    is_leader: bool,
+    is_learner: bool,
     member: u64,
     cluster: u64,
     nodes: Vec<NodeId>,
-    applied: u64,
+    applied_index: u64,
     revision: u64,
     /// This field and the following ones come from `Query::Totals`.
-    compacted: u64,
+    compact_revision: u64,
     keys: u64,
     leases: u64,
     /// The size of all versions of all keys.
@@ -43,52 +43,52 @@ pub struct Scrape {
 
 impl Scrape {
     /// `totals` is the realm's reply to `Query::Totals`.
-    pub fn new(standing: &Standing, applied: u64, mut totals: &[u8]) -> Scrape {
-        let reply = Reply::take(&mut totals);
-        let said = Totals::of(reply.map_or(&[], |reply| reply.body));
-        let me = standing.me;
+    pub fn new(cluster_view: &ClusterView, applied_index: u64, mut totals: &[u8]) -> Scrape {
+        let reply = Reply::decode(&mut totals);
+        let fields = Totals::new(reply.map_or(&[], |reply| reply.body));
+        let local_id = cluster_view.node_id;
         Scrape {
-            has_leader: standing.leader.is_some(),
-            leads: standing.leader == Some(me),
-            learns: standing.members.iter().any(|member| member.node == me && !member.votes),
-            member: member_id(Header::of(standing).cluster, me.0),
-            cluster: Header::of(standing).cluster,
-            nodes: standing.members.iter().map(|member| member.node).collect(),
-            applied,
+            has_leader: cluster_view.leader.is_some(),
+            is_leader: cluster_view.leader == Some(local_id),
+            is_learner: cluster_view.members.iter().any(|member| member.node == local_id && !member.is_voter),
+            member: member_id(Header::new(cluster_view).cluster, local_id.0),
+            cluster: Header::new(cluster_view).cluster,
+            nodes: cluster_view.members.iter().map(|member| member.node).collect(),
+            applied_index,
             revision: reply.map_or(0, |reply| reply.revision),
-            compacted: said.word(0),
-            keys: said.word(1),
-            leases: said.word(4),
-            bytes: said.word(6),
-            quota: said.word(7),
+            compact_revision: fields.word(0),
+            keys: fields.word(1),
+            leases: fields.word(4),
+            bytes: fields.word(6),
+            quota: fields.word(7),
         }
     }
 
     /// Writes the node's gauges.
-    pub fn write(&self, text: &mut Text) {
-        let (member, minor) = (format!("{:x}", self.member), minor());
+    pub fn write(&self, writer: &mut MetricsWriter) {
+        let (member, minor) = (format!("{:x}", self.member), cluster_version());
         let minor = minor.strip_suffix(".0").unwrap_or(&minor);
         for (name, help, label) in [
             ("etcd_server_id", "The id of this member.", ("server_id", &member[..])),
             ("etcd_server_version", "The compatible etcd release.", ("server_version", VERSION)),
             ("etcd_cluster_version", "The compatible etcd minor version.", ("cluster_version", minor)),
         ] {
-            text.named(Kind::Gauge, name, help, &[label], 1);
+            writer.unprefixed(Kind::Gauge, name, help, &[label], 1);
         }
         let size = self.bytes;
         for (name, help, value) in [
             ("server_has_leader", "1 if this node has a leader.", u64::from(self.has_leader)),
-            ("server_is_leader", "1 on the leader.", u64::from(self.leads)),
-            ("server_is_learner", "1 on a learner.", u64::from(self.learns)),
+            ("server_is_leader", "1 on the leader.", u64::from(self.is_leader)),
+            ("server_is_learner", "1 on a learner.", u64::from(self.is_learner)),
             (
                 "server_proposals_committed_total",
                 "Batches of the log that this node has applied.",
-                self.applied,
+                self.applied_index,
             ),
             (
                 "server_proposals_applied_total",
                 "Batches of the log that this node has applied.",
-                self.applied,
+                self.applied_index,
             ),
             ("mvcc_db_total_size_in_bytes", "Size of the keys and their history.", size),
             (
@@ -99,105 +99,149 @@ impl Scrape {
             ("server_quota_backend_bytes", "The size quota, or 0 for no limit.", self.quota),
             ("debugging_mvcc_keys_total", "Number of keys.", self.keys),
             ("debugging_mvcc_current_revision", "The newest revision.", self.revision),
-            ("debugging_mvcc_compact_revision", "The revision of the last compaction.", self.compacted),
+            (
+                "debugging_mvcc_compact_revision",
+                "The revision of the last compaction.",
+                self.compact_revision,
+            ),
         ] {
-            text.foreign(&format!("etcd_{name}"), help, value);
+            writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
         }
-        text.gauge("etcd_leases", "Number of leases.", &[], self.leases);
+        writer.gauge("etcd_leases", "Number of leases.", &[], self.leases);
     }
 }
 
-/// Writes what this process has applied. `auth_revision` counts the changes of users and roles.
-pub fn write_activity(text: &mut Text, activity: &Activity, auth_revision: u64) {
+/// Writes the counts of key and lease operations that this process has applied. `auth_revision` counts changes to users and
+/// roles.
+pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revision: u64) {
     let granted = activity.leases_granted.iter().sum();
     for (name, help, value) in [
         ("mvcc_put_total", "Keys that were put.", activity.puts),
         ("mvcc_delete_total", "Keys that were deleted.", activity.deletions),
-        ("debugging_mvcc_db_compaction_keys_total", "Versions that compactions have freed.", activity.freed),
+        (
+            "debugging_mvcc_db_compaction_keys_total",
+            "Versions that compactions have freed.",
+            activity.freed_versions,
+        ),
         ("debugging_lease_granted_total", "Leases that were granted.", granted),
         ("debugging_lease_renewed_total", "Renewals of leases.", activity.leases_renewed),
         ("debugging_lease_revoked_total", "Leases that were revoked or have expired.", activity.leases_ended),
         ("debugging_server_lease_expired_total", "Leases that have expired.", activity.leases_expired),
     ] {
-        text.named(Kind::Total, &format!("etcd_{name}"), help, &[], value);
+        writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
     }
-    text.foreign("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of all puts.", activity.put_bytes);
-    text.foreign("etcd_debugging_auth_revision", "The revision of users and roles.", auth_revision);
-    let within = |class: usize| ((1u64 << class) as f64, activity.leases_granted[..=class].iter().sum());
-    let ttls = ((0..TTL_CLASSES - 1).map(within).collect(), granted, activity.ttl_sum_s as f64);
-    text.cumulative("etcd_debugging_lease_ttl_total", "The TTLs of granted leases, in seconds.", &[], ttls);
+    writer.unprefixed_gauge(
+        "etcd_debugging_mvcc_total_put_size_in_bytes",
+        "Bytes of all puts.",
+        activity.put_bytes,
+    );
+    writer.unprefixed_gauge(
+        "etcd_debugging_auth_revision",
+        "The revision of users and roles.",
+        auth_revision,
+    );
+    let bucket = |class: usize| ((1u64 << class) as f64, activity.leases_granted[..=class].iter().sum());
+    let ttls = ((0..TTL_BUCKETS - 1).map(bucket).collect(), granted, activity.ttl_sum_s as f64);
+    writer.cumulative_histogram(
+        "etcd_debugging_lease_ttl_total",
+        "The TTLs of granted leases, in seconds.",
+        &[],
+        ttls,
+    );
 }
 
 /// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
-/// batch. Its log is written and synced in one call.
-pub fn write_node(text: &mut Text, node: &Counted, scrape: &Scrape) {
+/// batch. The WAL write and fsync durations are equal because one call does both.
+pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape) {
     for name in ["etcd_disk_wal_fsync_duration_seconds", "etcd_disk_wal_write_duration_seconds"] {
-        text.buckets(name, "Time that a batch waits for this node's disk.", &node.disk);
+        writer.etcd_histogram(name, "Time that a batch waits for this node's disk.", &node.disk_latency);
     }
-    let commit = "Time that a batch waits until it is applied.";
-    text.buckets("etcd_disk_backend_commit_duration_seconds", commit, &node.apply);
+    let commit_help = "Time that a batch waits until it is applied.";
+    writer.etcd_histogram("etcd_disk_backend_commit_duration_seconds", commit_help, &node.apply_latency);
     for name in
         ["etcd_debugging_snap_save_total_duration_seconds", "etcd_snap_db_save_total_duration_seconds"]
     {
-        let took = Buckets::read(std::iter::once(&*node.checkpoints));
-        text.cumulative(name, "Time that a checkpoint takes, beside the writes.", &[], took);
+        let durations = Buckets::aggregate(std::iter::once(&*node.checkpoints));
+        writer.cumulative_histogram(name, "Time that a checkpoint takes, beside the writes.", &[], durations);
     }
-    let (all, applied) = ((node.totals)(), node.apply.read());
-    let slow = applied.len() - applied.count_between(0, 100_000_000);
+    let (totals, apply_latency) = ((node.totals)(), node.apply_latency.read());
+    let slow_applies = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
     for (kind, name, help, value) in [
-        (Kind::Gauge, "server_proposals_pending", "Pending writes.", all.writes_pending),
-        (Kind::Total, "server_proposals_failed_total", "Writes with an unknown outcome.", all.writes_unknown),
+        (Kind::Gauge, "server_proposals_pending", "Pending writes.", totals.writes_pending),
+        (
+            Kind::Total,
+            "server_proposals_failed_total",
+            "Writes with an unknown outcome.",
+            totals.writes_unknown,
+        ),
         (
             Kind::Total,
             "server_read_indexes_failed_total",
             "Reads that no quorum confirmed.",
-            all.reads_failed,
+            totals.reads_failed,
         ),
-        (Kind::Total, "server_slow_apply_total", "Batches that waited more than 100 ms to be applied.", slow),
+        (
+            Kind::Total,
+            "server_slow_apply_total",
+            "Batches that waited more than 100 ms to be applied.",
+            slow_applies,
+        ),
         (
             Kind::Gauge,
             "disk_wal_write_bytes_total",
             "Bytes of log that this node has applied.",
-            all.disk_bytes,
+            totals.disk_bytes,
         ),
         (
             Kind::Gauge,
             "server_snapshot_apply_in_progress_total",
             "1 while a peer sends its state.",
-            all.is_receiving_state.into(),
+            totals.is_receiving_state.into(),
         ),
     ] {
-        text.named(kind, &format!("etcd_{name}"), help, &[], value);
+        writer.unprefixed(kind, &format!("etcd_{name}"), help, &[], value);
     }
-    NEVER.iter().for_each(|(kind, name, help)| text.named(*kind, name, help, &[], 0));
-    scrape.nodes.iter().for_each(|id| write_peer(text, node, scrape, *id));
+    ALWAYS_ZERO.iter().for_each(|(kind, name, help)| writer.unprefixed(*kind, name, help, &[], 0));
+    scrape.nodes.iter().for_each(|id| write_peer(writer, node, scrape, *id));
 }
 
-fn write_peer(text: &mut Text, node: &Counted, scrape: &Scrape, id: NodeId) {
-    let [me, it] = [scrape.member, member_id(scrape.cluster, id.0)].map(|member| format!("{member:x}"));
-    let both = [("Local", &*me), ("Remote", &*it)];
-    text.named(Kind::Gauge, "etcd_network_known_peers", "1 for each member.", &both, 1);
-    if it == me {
+fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, id: NodeId) {
+    let [local_id, peer_id] =
+        [scrape.member, member_id(scrape.cluster, id.0)].map(|member| format!("{member:x}"));
+    let link_labels = [("Local", &*local_id), ("Remote", &*peer_id)];
+    writer.unprefixed(Kind::Gauge, "etcd_network_known_peers", "1 for each member.", &link_labels, 1);
+    if peer_id == local_id {
         return;
     }
-    let (traffic, trips) =
-        (&node.traffic[usize::from(id.0)], std::iter::once(&node.trips[usize::from(id.0)]));
-    let (to, from) = ([("To", &*it)], [("From", &*it)]);
+    let (traffic, round_trips) =
+        (&node.traffic[usize::from(id.0)], std::iter::once(&node.round_trips[usize::from(id.0)]));
+    let (to_label, from_label) = ([("To", &*peer_id)], [("From", &*peer_id)]);
     let help = "Round-trip time from the leader to a member.";
-    text.cumulative("etcd_network_peer_round_trip_time_seconds", help, &to, Buckets::read(trips));
+    writer.cumulative_histogram(
+        "etcd_network_peer_round_trip_time_seconds",
+        help,
+        &to_label,
+        Buckets::aggregate(round_trips),
+    );
     for (kind, name, help, labels, value) in [
-        (Kind::Gauge, "active_peers", "1 while the link is up.", &both[..], &traffic.is_up),
+        (Kind::Gauge, "active_peers", "1 while the link is up.", &link_labels[..], &traffic.is_up),
         (
             Kind::Total,
             "disconnected_peers_total",
             "Times that the link was lost.",
-            &both,
+            &link_labels,
             &traffic.links_lost,
         ),
-        (Kind::Total, "peer_sent_failures_total", "Times that the link was lost.", &to, &traffic.links_lost),
-        (Kind::Total, "peer_sent_bytes_total", "Bytes to the member.", &to, &traffic.bytes_out),
-        (Kind::Total, "peer_received_bytes_total", "Bytes from the member.", &from, &traffic.bytes_in),
+        (
+            Kind::Total,
+            "peer_sent_failures_total",
+            "Times that the link was lost.",
+            &to_label,
+            &traffic.links_lost,
+        ),
+        (Kind::Total, "peer_sent_bytes_total", "Bytes to the member.", &to_label, &traffic.bytes_out),
+        (Kind::Total, "peer_received_bytes_total", "Bytes from the member.", &from_label, &traffic.bytes_in),
     ] {
-        text.named(kind, &format!("etcd_network_{name}"), help, labels, value.read());
+        writer.unprefixed(kind, &format!("etcd_network_{name}"), help, labels, value.read());
     }
 }

@@ -4,26 +4,28 @@ use std::sync::Arc;
 
 use quorate_base::planted::{self, Bug};
 use quorate_door::exchange::ToMover;
-use quorate_door::{Cx, Level, Write};
+use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core;
-use quorate_realms::kv::ops::{self, Found, Op, PutRef, Query, Record, reply_flag};
-use quorate_realms::kv::{self, Picture};
+use quorate_realms::kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
+use quorate_realms::kv::{self, ReadView};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 use quorate_wire::json;
 use quorate_wire::protobuf::{fields, number_in, put_field, put_message, put_number};
 
-use crate::codec::calls::Method;
 use crate::codec::cluster::put_members;
-use crate::codec::grpc::{self, Refusal, TOO_LARGE, code, refusal};
+use crate::codec::grpc::{self, Rejection, TOO_LARGE, code, rpc_error};
+use crate::codec::methods::Method;
 use crate::codec::range::{self, RangeOptions};
 use crate::codec::records::{Header, put_lease};
 use crate::codec::{schema, write};
-use crate::realm::{IGNORED, kv_command, kv_write, malformed, ok_reply, propose, read_picture, read_totals};
+use crate::realm::{
+    TOKEN_IGNORED, kv_command, kv_write, malformed_reply, ok_reply, propose, read_totals, request_view,
+};
 use crate::services::{auth, members, status};
 use crate::state::call::Phase;
+use crate::state::edge::Etcd;
 use crate::state::history_scan::HistoryScan;
-use crate::state::lane::Etcd;
 use crate::state::range_scan::{Pass, RangeScan};
 use crate::state::session::Session;
 
@@ -41,54 +43,55 @@ impl Session {
         stream: u32,
         method: Method,
         message: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let token = u64::from(stream);
         let mut phase = Phase::Pending;
-        check(method, message)?;
+        validate(method, message)?;
         match method {
             Method::Put => {
                 let PutRef { key, value, lease, flags } = write::parse_put(message)?;
-                fits(message)?;
+                check_size(message)?;
                 let write = kv_write(cx.user);
                 door.relays.write(cx, &write, token, |out| ops::write_put(out, key, value, lease, flags));
             }
             Method::Range => {
                 let (key, end, mut options) = range::parse(message)?;
-                options.is_sampled = door.relays.samples();
+                options.is_sampled = door.relays.should_sample();
                 let is_local = options.serializable || planted::is(Bug::LocalRange);
-                let level = if is_local { Level::Local } else { Level::Linearizable };
-                let bounds = options.bounds();
-                cx.read(RealmId::Kv, level, token, |out| ops::write_range(out, key, end, &bounds));
+                let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
+                let params = options.range_params();
+                cx.read(RealmId::Kv, consistency, token, |out| ops::write_range(out, key, end, &params));
                 phase = if end.is_empty() { Phase::Get(options) } else { Phase::Range(options) };
                 if !end.is_empty() || options.is_sampled {
-                    self.keep(stream, message);
+                    self.store_request(stream, message);
                 }
             }
             Method::RangeStream => {
                 let (key, end, options) = range::parse(message)?;
-                if let Some(unfit) = options.stream_error() {
-                    return Err(unfit);
+                if let Some(error) = options.stream_error() {
+                    return Err(error);
                 }
-                let level = if options.serializable { Level::Local } else { Level::Linearizable };
-                read_picture(cx, level, token, key, end);
-                self.keep(stream, message);
+                let consistency =
+                    if options.serializable { Consistency::Local } else { Consistency::Linearizable };
+                request_view(cx, consistency, token, key, end);
+                self.store_request(stream, message);
             }
             Method::DeleteRange => propose(cx, token, Op::Delete(write::parse_delete(message)?))?,
-            Method::Txn if let Some(guarded) = write::parse_guarded(message) => {
-                fits(message)?;
-                let update = Write { kind: ops::UPDATE, feature: kv::LEVEL, ..kv_write(cx.user) };
-                door.relays.write(cx, &update, token, |out| guarded.write(out));
-                phase = Phase::Guarded;
+            Method::Txn if let Some(guarded_put) = write::parse_guarded(message) => {
+                check_size(message)?;
+                let update = WriteHeader { kind: ops::UPDATE, feature: kv::LEVEL, ..kv_write(cx.user) };
+                door.relays.write(cx, &update, token, |out| guarded_put.write(out));
+                phase = Phase::GuardedPut;
             }
             Method::Txn => {
                 let mut steps = 0;
                 let txn = write::parse_txn(message, &mut steps);
-                cx.spend(steps * quorate_base::work::COMMAND);
+                cx.spend(steps * quorate_base::work::COMMAND_COST);
                 let payload = write::encode(Op::Txn(txn?))?;
-                fits(message)?;
+                check_size(message)?;
                 let write = kv_write(cx.user);
                 door.relays.write(cx, &write, token, |out| out.extend_from_slice(&payload));
-                self.keep(stream, message);
+                self.store_request(stream, message);
             }
             Method::Compact => {
                 let revision = number_in(message, 1) as i64;
@@ -107,39 +110,40 @@ impl Session {
             }
             Method::TimeToLive => {
                 // An empty command brings the realm's clock up to date.
-                let write = cx.write(&kv_command(ops::RENEW), IGNORED | token, |_| {});
+                let write = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
                 let query = lease_query(message, Vec::new());
                 cx.read_after(RealmId::Kv, write, token, |out| out.extend_from_slice(&query));
-                self.keep(stream, message);
+                self.store_request(stream, message);
             }
             Method::Leases => {
                 let query = Query::Leases { after: 0 }.encode();
-                cx.read(RealmId::Kv, Level::Linearizable, token, |out| out.extend_from_slice(&query));
+                cx.read(RealmId::Kv, Consistency::Linearizable, token, |out| out.extend_from_slice(&query));
             }
             Method::Watch => {
                 self.on_watch_message(door, cx, stream, message);
                 return Ok(());
             }
             Method::MemberList => {
-                let is_linear = number_in(message, 1) != 0;
-                let level = if is_linear { Level::Linearizable } else { Level::Local };
+                let is_linearizable = number_in(message, 1) != 0;
+                let consistency =
+                    if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
                 // Only valid users may list members. The query for lease 0 serves as that check.
                 let query = Query::Lease { lease: 0, keys: false, from: Vec::new() }.encode();
-                cx.read(RealmId::Kv, level, token, |out| out.extend_from_slice(&query));
+                cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
             }
-            change if change.is_of_members() => {
-                members::check(method, message)?;
-                // Only root may change members. The query for a picture of all keys serves as that check.
-                cx.read(RealmId::Kv, Level::Local, token, |out| out.push(ops::PICTURE));
-                self.keep(stream, message);
+            change if change.is_member_change() => {
+                members::validate(method, message)?;
+                // Only root may change the membership. Requesting a read view of all keys performs that check.
+                cx.read(RealmId::Kv, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
+                self.store_request(stream, message);
             }
-            Method::Status => read_totals(cx, Level::Local, token),
+            Method::Status => read_totals(cx, Consistency::Local, token),
             Method::Alarm | Method::Downgrade => {
-                status::maintain(cx, cx.user, token, &status::parse(method, message)?);
+                status::propose_maintenance(cx, cx.user, token, &status::parse(method, message)?);
             }
             Method::Hash | Method::HashKv | Method::Snapshot | Method::Defragment => {
-                cx.read(RealmId::Kv, Level::Local, token, |out| out.push(ops::PICTURE));
-                self.keep(stream, message);
+                cx.read(RealmId::Kv, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
+                self.store_request(stream, message);
             }
             Method::Health | Method::HealthWatch | Method::HealthList => {
                 return self.execute_health(cx, stream, method, message);
@@ -151,60 +155,60 @@ impl Session {
             | Method::Leader
             | Method::Observe
             | Method::Resign => phase = self.execute_recipe(door, cx, stream, method, message)?,
-            of_auth => self.execute_auth(door, cx, stream, of_auth, message)?,
+            auth_method => self.execute_auth(door, cx, stream, auth_method, message)?,
         }
-        if let Some(call) = self.conn().server.call(stream) {
+        if let Some(call) = self.conn().server.call_mut(stream) {
             call.phase = phase;
         }
         Ok(())
     }
 
     /// Handles the realm's reply to a write.
-    pub(crate) fn on_reply(
+    pub(crate) fn on_write_reply(
         &mut self,
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         is_login: bool,
         bytes: &[u8],
-    ) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+    ) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         let method = call.method;
         let reply = ok_reply(bytes)?;
         if method == Method::Authenticate && !is_login {
-            return self.on_hash_known(door, cx, stream, reply.body);
+            return self.on_stored_hash(door, cx, stream, reply.body);
         }
         let request = std::mem::take(&mut call.message);
         let phase = std::mem::replace(&mut call.phase, Phase::Pending);
-        let is_guarded = matches!(phase, Phase::Guarded);
+        let is_guarded = matches!(phase, Phase::GuardedPut);
         match phase {
             Phase::Recipe(recipe) => {
                 cx.user = call.user;
                 return self.on_recipe_reply(door, cx, stream, recipe, &reply);
             }
             _ if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 => {
-                return Err(refusal(code::UNKNOWN, "election: not leader"));
+                return Err(rpc_error(code::UNKNOWN, "election: not leader"));
             }
             _ => {}
         }
-        // etcd's responses cannot say that they are incomplete.
+        // These etcd responses have no field that marks a truncated result, so return an error.
         if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
             || method == Method::Txn && write::is_txn_partial(&request, &reply)
         {
             let text = "the request took effect, but its result is too large to return; read large ranges with Range";
-            return Err(refusal(code::RESOURCE_EXHAUSTED, text));
+            return Err(rpc_error(code::RESOURCE_EXHAUSTED, text));
         }
         if let Some(jwt) = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate) {
             return self.issue_jwt(cx, stream, jwt, &request, &reply);
         }
-        let header = Header::of(cx.standing());
+        let header = Header::new(cx.cluster_view());
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             match method {
-                Method::Put => write::put_put(out, &reply),
-                Method::DeleteRange => write::put_delete(out, &reply),
-                Method::Txn if is_guarded => write::put_guarded(out, &reply),
-                Method::Txn => write::put_txn(out, &request, &reply),
+                Method::Put => write::write_put_response(out, &reply),
+                Method::DeleteRange => write::write_delete_response(out, &reply),
+                Method::Txn if is_guarded => write::write_guarded_response(out, &reply),
+                Method::Txn => write::write_txn_response(out, &request, &reply),
                 Method::Grant => {
                     let (words, _) = reply.body.as_chunks::<8>();
                     let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
@@ -212,55 +216,55 @@ impl Session {
                     put_number(out, 3, words.next().unwrap_or(0));
                 }
                 Method::Revoke | Method::Compact | Method::Unlock | Method::Proclaim | Method::Resign => {}
-                Method::Alarm | Method::Downgrade => status::put_maintained(out, method, reply.body),
-                of_auth => auth::put_reply(out, of_auth, reply.body),
+                Method::Alarm | Method::Downgrade => status::put_maintenance_reply(out, method, reply.body),
+                auth_method => auth::put_reply(out, auth_method, reply.body),
             }
         });
         Ok(())
     }
 
     /// Handles the realm's reply to a query.
-    pub(crate) fn on_found(
+    pub(crate) fn on_query_reply(
         &mut self,
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         bytes: &[u8],
-    ) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+    ) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         let method = call.method;
         cx.user = call.user; // The call may continue with another query.
         match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::Get(options) | Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Recipe(recipe) => {
                 match ok_reply(bytes) {
-                    Ok(reply) => self.on_recipe_found(door, cx, stream, recipe, &reply),
-                    Err(refused) => {
-                        self.store_recipe(stream, recipe); // The call fails, which removes its key.
-                        Err(refused)
+                    Ok(reply) => self.on_contenders(door, cx, stream, recipe, &reply),
+                    Err(rejection) => {
+                        self.store_recipe(stream, recipe); // Restore the recipe so that failing the call deletes its key.
+                        Err(rejection)
                     }
                 }
             }
-            Phase::Permitted if method == Method::MemberList => {
-                let (standing, announced) = (cx.standing().clone(), ok_reply(bytes)?.body);
+            Phase::Authorized if method == Method::MemberList => {
+                let (cluster_view, announcements) = (cx.cluster_view().clone(), ok_reply(bytes)?.body);
                 let scheme = door.config.peer_scheme();
                 self.respond(cx, stream, |out| {
-                    Header::of(&standing).put(out, 0);
-                    put_members(out, 2, &standing, scheme, announced);
+                    Header::new(&cluster_view).put(out, 0);
+                    put_members(out, 2, &cluster_view, scheme, announcements);
                 });
                 Ok(())
             }
-            Phase::Permitted => self.propose_change(door, cx, stream, ok_reply(bytes)?.body),
+            Phase::Authorized => self.propose_change(door, cx, stream, ok_reply(bytes)?.body),
             _ => match method {
                 Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
                 // Lease 0 does not exist, so "not found" means that the user is valid.
                 Method::MemberList => {
-                    let known = Reply::take(&mut &bytes[..]).ok_or(malformed())?.status;
-                    if !matches!(known, Status::Ok | Status::LeaseNotFound) {
-                        return Err(known.into());
+                    let status = Reply::decode(&mut &bytes[..]).ok_or(malformed_reply())?.status;
+                    if !matches!(status, Status::Ok | Status::LeaseNotFound) {
+                        return Err(status.into());
                     }
-                    self.read_announcements(cx, stream, Level::Local);
+                    self.read_announcements(cx, stream, Consistency::Local);
                     Ok(())
                 }
                 _ => self.on_totals(cx, stream, bytes),
@@ -268,7 +272,7 @@ impl Session {
         }
     }
 
-    /// Responds to a range request. If the reply is partial, reads the range from a picture instead.
+    /// Responds to a range request. If the reply is partial, scans the range from a read view instead.
     fn on_range(
         &mut self,
         door: &Etcd,
@@ -276,73 +280,74 @@ impl Session {
         stream: u32,
         options: RangeOptions,
         bytes: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let reply = ok_reply(bytes)?;
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         if reply.flags & reply_flag::PARTIAL != 0 && !planted::is(Bug::CutLongRange) {
             let message = std::mem::take(&mut call.message);
             let (key, end, _) = range::parse(&message)?;
-            read_picture(cx, Level::Local, u64::from(stream), key, end);
-            self.keep(stream, &message);
+            request_view(cx, Consistency::Local, u64::from(stream), key, end);
+            self.store_request(stream, &message);
             return Ok(());
         }
-        let found = Found::open(reply.body).ok_or(malformed())?;
-        let header = Header::of(cx.standing());
-        let sampled = options.is_sampled.then(|| std::mem::take(&mut call.message));
+        let result = RangeResult::parse(reply.body).ok_or(malformed_reply())?;
+        let header = Header::new(cx.cluster_view());
+        let sampled_request = options.is_sampled.then(|| std::mem::take(&mut call.message));
         self.respond(cx, stream, |out| {
             let start = out.len();
-            out.reserve(found.bytes.len());
+            out.reserve(result.bytes.len());
             header.put(out, reply.revision);
-            options.put(out, found.bytes, found.count);
-            if let Some(request) = sampled {
-                door.relays.tell(ToMover::Sample { request, response: out[start..].to_vec() });
+            options.put_response(out, result.bytes, result.count);
+            if let Some(request) = sampled_request {
+                door.relays.send(ToMover::Sample { request, response: out[start..].to_vec() });
             }
         });
         Ok(())
     }
 
     /// Queries the members' names and client URLs, after the caller has passed the permission check.
-    fn read_announcements(&mut self, cx: &mut Cx<'_>, stream: u32, level: Level) {
-        if let Some(call) = self.conn().server.call(stream) {
-            call.phase = Phase::Permitted;
-            cx.read(RealmId::Core, level, u64::from(stream), |out| out.push(core::ANNOUNCED));
+    fn read_announcements(&mut self, cx: &mut Cx<'_>, stream: u32, consistency: Consistency) {
+        if let Some(call) = self.conn().server.call_mut(stream) {
+            call.phase = Phase::Authorized;
+            cx.read(RealmId::Core, consistency, u64::from(stream), |out| out.push(core::ANNOUNCEMENTS));
         }
     }
 
     fn running_snapshots(&mut self, cx: &mut Cx<'_>) -> usize {
         let mut running = 0;
-        for (_, call) in self.conn().server.calls() {
-            cx.spend(quorate_base::work::RECORD / 8);
-            running += usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::Work(_)));
+        for (_, call) in self.conn().server.calls_mut() {
+            cx.spend(quorate_base::work::RECORD_COST / 8);
+            running +=
+                usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)));
         }
         running
     }
 
-    /// Continues a call that has requested a picture of all keys.
-    pub(crate) fn on_picture(
+    /// Continues a call when the read view that it requested arrives.
+    pub(crate) fn on_view(
         &mut self,
         cx: &mut Cx<'_>,
         stream: u32,
-        picture: &Arc<Picture>,
-    ) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
-        if let Phase::Long(long) = &mut call.phase {
-            long.resume(picture)?;
-            self.conn().long.push_back(stream);
+        view: &Arc<ReadView>,
+    ) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+        if let Phase::RangeScan(scan) = &mut call.phase {
+            scan.resume(view)?;
+            self.conn().ready_scans.push_back(stream);
             self.set_alarm(cx);
             return Ok(());
         }
         let (method, message) = (call.method, std::mem::take(&mut call.message));
-        let work = match method {
-            Method::Hash => Some(HistoryScan::hash(picture, 0)?),
-            Method::HashKv => Some(HistoryScan::hash(picture, number_in(&message, 1))?),
+        let history_scan = match method {
+            Method::Hash => Some(HistoryScan::hash(view, 0)?),
+            Method::HashKv => Some(HistoryScan::hash(view, number_in(&message, 1))?),
             Method::Snapshot if self.running_snapshots(cx) >= SNAPSHOTS_MAX => {
-                return Err(refusal(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests"));
+                return Err(rpc_error(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests"));
             }
-            Method::Snapshot => Some(HistoryScan::snapshot(picture, cx)),
-            change if change.is_of_members() => {
-                self.keep(stream, &message);
-                self.read_announcements(cx, stream, Level::Linearizable);
+            Method::Snapshot => Some(HistoryScan::snapshot(view, cx)),
+            change if change.is_member_change() => {
+                self.store_request(stream, &message);
+                self.read_announcements(cx, stream, Consistency::Linearizable);
                 return Ok(());
             }
             Method::Defragment => {
@@ -351,29 +356,29 @@ impl Session {
             }
             _ => None,
         };
-        if let Some(work) = work {
+        if let Some(history_scan) = history_scan {
             // A snapshot starts by copying all leases and users.
-            cx.spend(quorate_base::work::TURN);
-            self.begin_work(cx, stream, work);
+            cx.spend(quorate_base::work::TURN_BUDGET);
+            self.start_history_scan(cx, stream, history_scan);
             return Ok(());
         }
         let (key, end, options) = range::parse(&message)?;
         let pass = match method {
             Method::RangeStream => Pass::Stream,
-            _ if self.conn().web.contains_key(&stream) => Pass::Json,
+            _ if self.conn().http_streams.contains_key(&stream) => Pass::Json,
             _ => Pass::Measure,
         };
-        let long = RangeScan::new(picture.clone(), key, end, options, cx.now, pass)?;
-        self.begin_long(cx, stream, long);
+        let scan = RangeScan::new(view.clone(), key, end, options, cx.now, pass)?;
+        self.start_range_scan(cx, stream, scan);
         Ok(())
     }
 
     /// Handles a reply with a lease's remaining time and one page of its keys.
-    fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+    fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         let request = std::mem::take(&mut call.message);
-        let reply = Reply::take(&mut bytes).ok_or(malformed())?;
-        let header = Header::of(cx.standing());
+        let reply = Reply::decode(&mut bytes).ok_or(malformed_reply())?;
+        let header = Header::new(cx.cluster_view());
         let lease = number_in(&request, 1);
         match reply.status {
             Status::Ok => {}
@@ -385,19 +390,21 @@ impl Session {
                 });
                 return Ok(());
             }
-            refused => return Err(refused.into()),
+            rejection => return Err(rejection.into()),
         }
-        let (head, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed())?;
-        let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
-        let next = &rest[rest.len().saturating_sub((word(24) >> 32) as usize)..];
-        let records = &rest[..rest.len() - next.len()];
+        let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
+        let word = |offset: usize| {
+            u64::from_le_bytes(fixed_fields[offset..offset + 8].try_into().expect("eight bytes"))
+        };
+        let next_key = &rest[rest.len().saturating_sub((word(24) >> 32) as usize)..];
+        let records = &rest[..rest.len() - next_key.len()];
         // Collect the keys by appending them to the stored request, under an unused field number.
         let mut request = request;
-        Record::all(records).for_each(|record| put_field(&mut request, KEYS, record.key));
+        Record::decode_all(records).for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
         if reply.flags & reply_flag::PARTIAL != 0 {
-            let query = lease_query(&request, next.to_vec());
-            cx.read(RealmId::Kv, Level::Local, u64::from(stream), |out| out.extend_from_slice(&query));
-            self.keep(stream, &request);
+            let query = lease_query(&request, next_key.to_vec());
+            cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), |out| out.extend_from_slice(&query));
+            self.store_request(stream, &request);
             return Ok(());
         }
         self.respond(cx, stream, |out| {
@@ -405,15 +412,15 @@ impl Session {
             put_lease(out, lease);
             put_number(out, 3, word(16) / 1000);
             put_number(out, 4, word(8));
-            let keys = fields(&request).filter(|(number, _)| *number == u64::from(KEYS));
+            let keys = fields(&request).filter(|(number, _)| *number == u64::from(KEYS_FIELD));
             keys.for_each(|(_, key)| put_field(out, 5, key.bytes()));
         });
         Ok(())
     }
 
-    fn on_leases(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> Result<(), Refusal> {
+    fn on_leases(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> Result<(), Rejection> {
         let reply = ok_reply(bytes)?;
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         let (words, _) = reply.body.as_chunks::<8>();
         let leases = words.get(1..).unwrap_or_default();
         for lease in leases {
@@ -423,36 +430,36 @@ impl Session {
             && let Some(last) = leases.last()
         {
             let query = Query::Leases { after: u64::from_le_bytes(*last) }.encode();
-            cx.read(RealmId::Kv, Level::Local, u64::from(stream), |out| out.extend_from_slice(&query));
+            cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), |out| out.extend_from_slice(&query));
             return Ok(());
         }
-        let (header, all) = (Header::of(cx.standing()), std::mem::take(&mut call.message));
+        let (header, leases_bytes) = (Header::new(cx.cluster_view()), std::mem::take(&mut call.message));
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
-            out.extend_from_slice(&all);
+            out.extend_from_slice(&leases_bytes);
         });
         Ok(())
     }
 }
 
 /// A field number that `LeaseTimeToLiveRequest` does not use.
-const KEYS: u8 = 15;
+const KEYS_FIELD: u8 = 15;
 
-fn lease_query(request: &[u8], from: Vec<u8>) -> Vec<u8> {
-    Query::Lease { lease: number_in(request, 1), keys: number_in(request, 2) != 0, from }.encode()
+fn lease_query(request: &[u8], start_key: Vec<u8>) -> Vec<u8> {
+    Query::Lease { lease: number_in(request, 1), keys: number_in(request, 2) != 0, from: start_key }.encode()
 }
 
 /// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
-pub(super) fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
-    let is_checked = matches!(
+pub(super) fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
+    let is_self_validating = matches!(
         method,
         Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream
     );
-    let schema = schema::request(method).filter(|_| !is_checked);
-    let result = schema.map_or(Ok(()), |schema| json::check(schema, message));
-    result.map_err(|why| grpc::no_message(method.is_stream(), why))
+    let schema = schema::request(method).filter(|_| !is_self_validating);
+    let result = schema.map_or(Ok(()), |schema| json::validate(schema, message));
+    result.map_err(|error| grpc::unmarshal_error(method.is_bidi_stream(), error))
 }
 
-pub(super) fn fits(message: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check_size(message: &[u8]) -> Result<(), Rejection> {
     if message.len() > REQUEST_MAX { Err(TOO_LARGE) } else { Ok(()) }
 }

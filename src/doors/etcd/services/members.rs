@@ -1,29 +1,29 @@
 //! Membership changes and leadership transfer.
 
 use quorate_base::{self as base, MemberChange, Nanos, NodeId, Verdict};
-use quorate_door::{Cx, Standing};
+use quorate_door::{ClusterView, Cx};
 use quorate_realms::Member;
-use quorate_realms::core::Announced;
+use quorate_realms::core::Announcement;
 use quorate_wire::protobuf::{fields, number_in, put_message};
 
-use crate::codec::calls::Method;
 use crate::codec::cluster::{put_member, put_members};
-use crate::codec::grpc::{self, Refusal};
+use crate::codec::grpc::{self, Rejection};
+use crate::codec::methods::Method;
 use crate::codec::records::{Header, member_id};
 use crate::state::call::{PendingChange, Phase};
-use crate::state::lane::Etcd;
+use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
-/// How long a link must be up before the strict check counts it. etcd calls this its health interval.
-const STEADY: Nanos = Nanos(5_000_000_000);
+/// How long a peer link must be up before the strict reconfiguration check counts the peer as healthy.
+const HEALTH_INTERVAL: Nanos = Nanos(5_000_000_000);
 
 /// Validates the peer URLs in field `number` and returns the address of the first.
-fn address_in(message: &[u8], number: u64) -> Result<String, Refusal> {
-    let urls = fields(message).filter(|(at, _)| *at == number).map(|(_, url)| url.bytes());
+fn parse_peer_address(message: &[u8], number: u64) -> Result<String, Rejection> {
+    let urls = fields(message).filter(|(field, _)| *field == number).map(|(_, url)| url.bytes());
     let mut addresses = urls.map(|url| {
         let url = std::str::from_utf8(url).ok()?;
         let host = url.strip_prefix("http://").or(url.strip_prefix("https://"))?;
-        base::Member::can_be_at(host).then(|| host.to_owned())
+        base::Member::is_valid_address(host).then(|| host.to_owned())
     });
     let first = addresses.next().flatten().ok_or(grpc::BAD_URLS)?;
     if addresses.any(|address| address.is_none()) {
@@ -33,78 +33,84 @@ fn address_in(message: &[u8], number: u64) -> Result<String, Refusal> {
 }
 
 /// Runs the checks that need no replicated state.
-pub fn check(method: Method, message: &[u8]) -> Result<(), Refusal> {
-    if method == Method::MemberAdd { address_in(message, 1).map(|_| ()) } else { Ok(()) }
+pub fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
+    if method == Method::MemberAdd { parse_peer_address(message, 1).map(|_| ()) } else { Ok(()) }
 }
 
 /// Picks an unused node id. Avoids the ids of removed members if possible, because their disks might come back.
-fn free_id(standing: &Standing, announced: &[u8]) -> Option<NodeId> {
-    let is_member = |node: &NodeId| standing.members.iter().any(|member| member.node == *node);
-    let is_known = |node: &NodeId| Announced::all(announced).any(|announcement| announcement.node == *node);
-    let free = || (1..=u8::MAX).map(NodeId).filter(|node| !is_member(node));
-    free().find(|node| !is_known(node)).or_else(|| free().next())
+fn unused_node_id(cluster_view: &ClusterView, announcements: &[u8]) -> Option<NodeId> {
+    let is_member = |node: &NodeId| cluster_view.members.iter().any(|member| member.node == *node);
+    let is_known = |node: &NodeId| {
+        Announcement::decode_all(announcements).any(|announcement| announcement.node == *node)
+    };
+    let free_ids = || (1..=u8::MAX).map(NodeId).filter(|node| !is_member(node));
+    free_ids().find(|node| !is_known(node)).or_else(|| free_ids().next())
 }
 
-fn change_of(
-    standing: &Standing,
+fn parse_change(
+    cluster_view: &ClusterView,
     method: Method,
     message: &[u8],
-    announced: &[u8],
-) -> Result<MemberChange, Refusal> {
+    announcements: &[u8],
+) -> Result<MemberChange, Rejection> {
     if method == Method::MemberAdd {
-        let node = free_id(standing, announced).ok_or(grpc::NOT_STARTED)?;
+        let node = unused_node_id(cluster_view, announcements).ok_or(grpc::NOT_STARTED)?;
         return Ok(MemberChange::Add {
             node,
-            address: address_in(message, 1)?,
-            votes: number_in(message, 2) == 0,
+            address: parse_peer_address(message, 1)?,
+            is_voter: number_in(message, 2) == 0,
         });
     }
-    if method == Method::MoveLeader && standing.leader != Some(standing.me) {
+    if method == Method::MoveLeader && cluster_view.leader != Some(cluster_view.node_id) {
         return Err(grpc::NOT_LEADER);
     }
-    let (cluster, id) = (Header::of(standing).cluster, number_in(message, 1));
-    let member = standing.members.iter().find(|member| member_id(cluster, member.node.0) == id);
+    let (cluster, id) = (Header::new(cluster_view).cluster, number_in(message, 1));
+    let member = cluster_view.members.iter().find(|member| member_id(cluster, member.node.0) == id);
     let Some(&Member { node, .. }) = member else {
-        return Err(if method == Method::MoveLeader { grpc::BAD_TRANSFEREE } else { grpc::NO_MEMBER });
+        return Err(if method == Method::MoveLeader { grpc::BAD_TRANSFEREE } else { grpc::MEMBER_NOT_FOUND });
     };
     Ok(match method {
         Method::MemberRemove => MemberChange::Remove { node },
         Method::MemberPromote => MemberChange::Promote { node },
-        Method::MemberUpdate => MemberChange::Move { node, address: address_in(message, 2)? },
-        _ => MemberChange::Lead { node },
+        Method::MemberUpdate => {
+            MemberChange::UpdateAddress { node, address: parse_peer_address(message, 2)? }
+        }
+        _ => MemberChange::TransferLeadership { node },
     })
 }
 
 /// Applies a committed change to `members`, which may or may not reflect it already.
 fn apply(members: &mut Vec<Member>, change: &MemberChange) {
     let Some(node) = change.node() else { return };
-    let known = members.iter_mut().find(|member| member.node == node);
-    match (change, known) {
-        (MemberChange::Add { address, votes, .. }, None) => {
-            members.push(Member { node, votes: *votes, address: address.clone() });
+    let existing = members.iter_mut().find(|member| member.node == node);
+    match (change, existing) {
+        (MemberChange::Add { address, is_voter, .. }, None) => {
+            members.push(Member { node, is_voter: *is_voter, address: address.clone() });
         }
-        (MemberChange::Promote { .. }, Some(member)) => member.votes = true,
-        (MemberChange::Move { address, .. }, Some(member)) => member.address.clone_from(address),
+        (MemberChange::Promote { .. }, Some(member)) => member.is_voter = true,
+        (MemberChange::UpdateAddress { address, .. }, Some(member)) => member.address.clone_from(address),
         (MemberChange::Remove { .. }, _) => members.retain(|member| member.node != node),
         _ => {}
     }
 }
 
-/// etcd's strict check: would the voters that `up_for` reports as steadily linked still form a majority after the change?
+/// etcd's strict reconfiguration check. Returns true if the healthy voters would still form a majority after the change.
 fn keeps_majority(
-    standing: &Standing,
+    cluster_view: &ClusterView,
     change: &MemberChange,
-    up_for: impl Fn(NodeId) -> Option<Nanos>,
+    link_uptime: impl Fn(NodeId) -> Option<Nanos>,
 ) -> bool {
-    let voters = || standing.members.iter().filter(|member| member.votes).map(|member| member.node);
-    let is_steady = |node: &NodeId| *node == standing.me || up_for(*node).is_some_and(|span| span >= STEADY);
-    let (all, steady) = (voters().count(), voters().filter(is_steady).count());
+    let voters = || cluster_view.members.iter().filter(|member| member.is_voter).map(|member| member.node);
+    let is_healthy = |node: &NodeId| {
+        *node == cluster_view.node_id || link_uptime(*node).is_some_and(|uptime| uptime >= HEALTH_INTERVAL)
+    };
+    let (voter_count, healthy_count) = (voters().count(), voters().filter(is_healthy).count());
     match change {
-        MemberChange::Add { .. } => all == 1 || 2 * steady > all + 1,
+        MemberChange::Add { .. } => voter_count == 1 || 2 * healthy_count > voter_count + 1,
         MemberChange::Remove { node } if voters().any(|voter| voter == *node) => {
-            let is_down = *node != standing.me && up_for(*node).is_none();
-            // The leader refuses the removal of the last member, with a better message.
-            is_down || all == 1 || 2 * steady.saturating_sub(1) > all - 1
+            let is_down = *node != cluster_view.node_id && link_uptime(*node).is_none();
+            // Let the removal of the last member through: the leader rejects it with a clearer error.
+            is_down || voter_count == 1 || 2 * healthy_count.saturating_sub(1) > voter_count - 1
         }
         _ => true,
     }
@@ -117,69 +123,72 @@ impl Session {
         door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        announced: &[u8],
-    ) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+        announcements: &[u8],
+    ) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         let message = std::mem::take(&mut call.message);
-        let change = change_of(cx.standing(), call.method, &message, announced)?;
-        if let Some(counted) = door.config.counted.get().filter(|_| door.config.is_reconfig_strict) {
-            let up_for = |node: NodeId| {
-                let link = &counted.traffic[usize::from(node.0)];
+        let change = parse_change(cx.cluster_view(), call.method, &message, announcements)?;
+        if let Some(metrics) = door.config.node_metrics.get().filter(|_| door.config.is_reconfig_strict) {
+            let link_uptime = |node: NodeId| {
+                let link = &metrics.traffic[usize::from(node.0)];
                 (link.is_up.read() == 1).then(|| cx.now.since(Nanos(link.up_since.read())))
             };
-            if !keeps_majority(cx.standing(), &change, up_for) {
+            if !keeps_majority(cx.cluster_view(), &change, link_uptime) {
                 return Err(grpc::UNHEALTHY);
             }
         }
         cx.change_members(change.clone(), u64::from(stream));
-        call.phase = Phase::Changing(Box::new(PendingChange { change, announced: announced.to_vec() }));
+        call.phase =
+            Phase::MemberChange(Box::new(PendingChange { change, announcements: announcements.to_vec() }));
         Ok(())
     }
 
-    pub(crate) fn on_changed(
+    pub(crate) fn on_member_change_result(
         &mut self,
         door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
         verdict: Verdict,
-    ) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
-        let Phase::Changing(changing) = std::mem::replace(&mut call.phase, Phase::Pending) else {
+    ) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+        let Phase::MemberChange(pending) = std::mem::replace(&mut call.phase, Phase::Pending) else {
             return Ok(());
         };
         match verdict {
             Verdict::Done => {}
-            Verdict::Unknown if matches!(changing.change, MemberChange::Lead { .. }) => {
-                return Err(grpc::STILL_LEADS);
+            Verdict::Unknown if matches!(pending.change, MemberChange::TransferLeadership { .. }) => {
+                return Err(grpc::LEADER_TRANSFER_TIMEOUT);
             }
             Verdict::Unknown => return Err(grpc::TIMED_OUT),
-            Verdict::NoMember => return Err(grpc::NO_MEMBER),
-            Verdict::Exists => return Err(grpc::MEMBER_EXISTS),
+            Verdict::MemberNotFound => return Err(grpc::MEMBER_NOT_FOUND),
+            Verdict::MemberExists => return Err(grpc::MEMBER_EXISTS),
             Verdict::AddressTaken => return Err(grpc::URL_EXISTS),
             Verdict::NotALearner => return Err(grpc::NOT_A_LEARNER),
-            Verdict::Lags => return Err(grpc::LEARNER_LAGS),
+            Verdict::LearnerNotReady => return Err(grpc::LEARNER_NOT_READY),
             Verdict::TooManyLearners => return Err(grpc::TOO_MANY_LEARNERS),
-            Verdict::NotStarted | Verdict::Outdated | Verdict::Busy | Verdict::TooMuch => {
+            Verdict::NotStarted | Verdict::Outdated | Verdict::Busy | Verdict::TooManySteps => {
                 return Err(grpc::NOT_STARTED);
             }
             Verdict::CannotLead => return Err(grpc::BAD_TRANSFEREE),
         }
-        let PendingChange { change, announced } = *changing;
-        let mut standing = cx.standing().clone();
-        apply(&mut standing.members, &change);
-        let (header, scheme) = (Header::of(&standing), door.config.peer_scheme());
+        let PendingChange { change, announcements } = *pending;
+        let mut cluster_view = cx.cluster_view().clone();
+        apply(&mut cluster_view.members, &change);
+        let (header, scheme) = (Header::new(&cluster_view), door.config.peer_scheme());
         self.respond(cx, stream, |out| {
             header.put(out, 0);
             match change {
-                MemberChange::Lead { .. } => {}
+                MemberChange::TransferLeadership { .. } => {}
                 MemberChange::Add { node, .. } => {
-                    let new = standing.members.iter().find(|member| member.node == node);
-                    new.into_iter().for_each(|new| {
-                        put_message(out, 2, |out| put_member(out, header.cluster, new, scheme, &announced))
+                    let added = cluster_view.members.iter().find(|member| member.node == node);
+                    added.into_iter().for_each(|added| {
+                        put_message(out, 2, |out| {
+                            put_member(out, header.cluster, added, scheme, &announcements)
+                        })
                     });
-                    put_members(out, 3, &standing, scheme, &announced);
+                    put_members(out, 3, &cluster_view, scheme, &announcements);
                 }
-                _ => put_members(out, 2, &standing, scheme, &announced),
+                _ => put_members(out, 2, &cluster_view, scheme, &announcements),
             }
         });
         Ok(())
@@ -193,48 +202,61 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_urls_are_read_as_etcd_reads_them() {
-        let ask = |urls: &[&str]| {
+    fn peer_urls_parse_like_etcd() {
+        let parse = |urls: &[&str]| {
             let mut message = Vec::new();
             urls.iter().for_each(|url| put_bytes(&mut message, 1, url.as_bytes()));
-            address_in(&message, 1).map_err(|refused| refused.text.into_owned())
+            parse_peer_address(&message, 1).map_err(|rejection| rejection.text.into_owned())
         };
-        assert_eq!(ask(&["http://10.0.0.7:2380"]), Ok("10.0.0.7:2380".to_owned()));
-        assert_eq!(ask(&["https://[::1]:2380"]), Ok("[::1]:2380".to_owned()));
-        for bad in [&[][..], &["10.0.0.7:2380"], &["http://10.0.0.7"], &["http://10.0.0.7:2380/path"]] {
-            assert_eq!(ask(bad), Err("etcdserver: given member URLs are invalid".to_owned()), "{bad:?}");
+        assert_eq!(parse(&["http://10.0.0.7:2380"]), Ok("10.0.0.7:2380".to_owned()));
+        assert_eq!(parse(&["https://[::1]:2380"]), Ok("[::1]:2380".to_owned()));
+        for invalid_urls in
+            [&[][..], &["10.0.0.7:2380"], &["http://10.0.0.7"], &["http://10.0.0.7:2380/path"]]
+        {
+            assert_eq!(
+                parse(invalid_urls),
+                Err("etcdserver: given member URLs are invalid".to_owned()),
+                "{invalid_urls:?}"
+            );
         }
-        assert_eq!(ask(&["http://host:2380"]), Ok("host:2380".to_owned()));
+        assert_eq!(parse(&["http://host:2380"]), Ok("host:2380".to_owned()));
     }
 
     #[test]
-    fn the_strict_check_counts_only_steady_links() {
-        let member = |node| Member { node: NodeId(node), votes: node < 4, address: String::new() };
-        let standing =
-            Standing { me: NodeId(1), members: (1..=4).map(member).collect(), ..Standing::default() };
-        let add = MemberChange::Add { node: NodeId(5), address: String::new(), votes: false };
+    fn strict_check_counts_only_healthy_links() {
+        let member = |node| Member { node: NodeId(node), is_voter: node < 4, address: String::new() };
+        let cluster_view = ClusterView {
+            node_id: NodeId(1),
+            members: (1..=4).map(member).collect(),
+            ..ClusterView::default()
+        };
+        let add = MemberChange::Add { node: NodeId(5), address: String::new(), is_voter: false };
         let remove = |node| MemberChange::Remove { node: NodeId(node) };
         let changes = [add, remove(1), remove(2), remove(3), remove(4)];
-        // The link to member 2 is steady, and the link to the learner is down.
-        for (third, allowed) in [
-            (Some(STEADY), [true; 5]),
+        // The link to member 2 is healthy, and the link to the learner is down.
+        for (third_uptime, allowed) in [
+            (Some(HEALTH_INTERVAL), [true; 5]),
             (Some(Nanos(1)), [false, false, false, false, true]),
             (None, [false, false, false, true, true]),
         ] {
-            let up_for = |node: NodeId| [Some(STEADY), third, None][usize::from(node.0) - 2];
-            assert_eq!(changes.each_ref().map(|change| keeps_majority(&standing, change, up_for)), allowed);
+            let link_uptime =
+                |node: NodeId| [Some(HEALTH_INTERVAL), third_uptime, None][usize::from(node.0) - 2];
+            assert_eq!(
+                changes.each_ref().map(|change| keeps_majority(&cluster_view, change, link_uptime)),
+                allowed
+            );
         }
     }
 
     #[test]
     fn a_new_member_never_reuses_a_node_id() {
-        let member = |node| Member { node: NodeId(node), votes: true, address: String::new() };
-        let standing = Standing { members: vec![member(1), member(2)], ..Standing::default() };
-        let mut announced = Vec::new();
-        assert_eq!(free_id(&standing, &announced), Some(NodeId(3)));
-        Announced { node: NodeId(3), text: b"x" }.write(&mut announced);
+        let member = |node| Member { node: NodeId(node), is_voter: true, address: String::new() };
+        let cluster_view = ClusterView { members: vec![member(1), member(2)], ..ClusterView::default() };
+        let mut announcements = Vec::new();
+        assert_eq!(unused_node_id(&cluster_view, &announcements), Some(NodeId(3)));
+        Announcement { node: NodeId(3), text: b"x" }.write(&mut announcements);
         assert_eq!(
-            free_id(&standing, &announced),
+            unused_node_id(&cluster_view, &announcements),
             Some(NodeId(4)),
             "3 was removed, and its disk may come back"
         );

@@ -2,8 +2,8 @@
 
 pub mod auth;
 pub mod dispatch;
-pub mod long;
-pub mod maintain;
+pub mod long_reads;
+pub mod maintenance;
 pub mod members;
 pub mod precheck;
 pub mod recipes;

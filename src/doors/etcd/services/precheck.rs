@@ -4,39 +4,42 @@
 //! writes on that connection therefore need no other, until a call is denied or a user or role changes.
 
 use quorate_base::Nanos;
-use quorate_door::{Cx, Write};
+use quorate_door::{Cx, WriteHeader};
 use quorate_realms::kv::ops::{self, Op};
-use quorate_realms::precheck::Precheck;
+use quorate_realms::precheck::PrecheckResult;
 use quorate_wire::protobuf::number_in;
 
-use crate::codec::calls::Method;
-use crate::codec::grpc::{BAD_TOKEN, Refusal};
-use crate::codec::write::{self, arm};
-use crate::realm::{PRECHECK, RESOLVE, auth_command, kv_write, malformed, ok_reply};
-use crate::services::dispatch::{check, fits};
+use crate::codec::grpc::{BAD_TOKEN, Rejection};
+use crate::codec::methods::Method;
+use crate::codec::write::{self, op_field};
+use crate::realm::{PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
+use crate::services::dispatch::{check_size, validate};
 use crate::services::{auth, recipes, status};
 use crate::state::call::Phase;
-use crate::state::lane::Etcd;
+use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
 /// The kind and the payload of the command whose permission a request needs.
-fn command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec<u8>), Refusal> {
-    check(method, message)?;
+fn build_command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec<u8>), Rejection> {
+    validate(method, message)?;
     let payload = match method {
         Method::Put | Method::Txn => {
-            let payload = write::command(if method == Method::Put { arm::PUT } else { arm::TXN }, message)?;
-            fits(message)?;
+            let payload = write::encode_command(
+                if method == Method::Put { op_field::PUT } else { op_field::TXN },
+                message,
+            )?;
+            check_size(message)?;
             payload
         }
-        Method::DeleteRange => write::command(arm::DELETE, message)?,
+        Method::DeleteRange => write::encode_command(op_field::DELETE, message)?,
         Method::Compact => Op::Compact { revision: 0 }.encode(),
         Method::Revoke => Op::Revoke { lease: number_in(message, 1) }.encode(),
         Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these.
         Method::Alarm | Method::Downgrade => {
             return Ok((ops::MAINTAIN, status::parse(method, message)?.encode()));
         }
-        _ if method.is_of_auth() => {
-            return Ok((ops::AUTH, auth::act_to_check(door, method, message)?.encode()));
+        _ if method.is_auth_method() => {
+            return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode()));
         }
         _ => write::encode(recipes::first_write(method, message)?)?,
     };
@@ -44,16 +47,16 @@ fn command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec<u8>),
 }
 
 fn precheck_renewal(cx: &mut Cx<'_>, stream: u32, lease: u64) {
-    let write = Write { kind: ops::RENEW, ..kv_write(cx.user) };
+    let write = WriteHeader { kind: ops::RENEW, ..kv_write(cx.user) };
     cx.precheck(&write, PRECHECK | u64::from(stream), &lease.to_le_bytes());
 }
 
 impl Session {
     /// Whether `cx.user` may write to keys and leases without a precheck.
     #[inline]
-    fn skips_precheck(&mut self, cx: &Cx<'_>) -> bool {
-        let revision = cx.standing().pulse.auth_revision.read();
-        revision == 0 || self.conn().writer == Some((cx.user, revision))
+    fn can_skip_precheck(&mut self, cx: &Cx<'_>) -> bool {
+        let revision = cx.cluster_view().live.auth_revision.read();
+        revision == 0 || self.conn().verified_writer == Some((cx.user, revision))
     }
 
     /// Executes a request for `cx.user`, after a precheck if it needs one.
@@ -65,48 +68,48 @@ impl Session {
         stream: u32,
         method: Method,
         message: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         use Method::*;
         let needs_precheck = match method {
             Range | KeepAlive => false, // `renew` checks renewals.
-            Put | Txn | DeleteRange | Grant | Revoke | TimeToLive => !self.skips_precheck(cx),
-            Lock | Unlock | Campaign | Proclaim | Resign => !self.skips_precheck(cx),
-            Compact | Alarm | Downgrade => cx.standing().has_users(),
+            Put | Txn | DeleteRange | Grant | Revoke | TimeToLive => !self.can_skip_precheck(cx),
+            Lock | Unlock | Campaign | Proclaim | Resign => !self.can_skip_precheck(cx),
+            Compact | Alarm | Downgrade => cx.cluster_view().is_auth_enabled(),
             // The precheck itself returns the status or the password hash.
             Authenticate | AuthStatus => true,
             _ if method.sets_password() => true,
-            _ => method.is_of_auth() && cx.standing().has_users(),
+            _ => method.is_auth_method() && cx.cluster_view().is_auth_enabled(),
         };
         if !needs_precheck {
             return self.execute(door, cx, stream, method, message);
         }
         if method == Txn {
             // The check parses the request, in which a step takes at least five bytes.
-            cx.spend((message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND);
+            cx.spend((message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST);
         }
-        let (kind, payload) = command(door, method, message)?;
-        cx.precheck(&Write { kind, ..kv_write(cx.user) }, PRECHECK | u64::from(stream), &payload);
+        let (kind, payload) = build_command(door, method, message)?;
+        cx.precheck(&WriteHeader { kind, ..kv_write(cx.user) }, PRECHECK | u64::from(stream), &payload);
         self.hold_for_precheck(stream, message, false);
         Ok(())
     }
 
     pub(crate) fn hold_for_precheck(&mut self, stream: u32, message: &[u8], is_compressed: bool) {
-        if let Some(call) = self.conn().server.call(stream) {
-            (call.message, call.phase) = (message.to_vec(), Phase::Checking { is_compressed });
+        if let Some(call) = self.conn().server.call_mut(stream) {
+            (call.message, call.phase) = (message.to_vec(), Phase::Authorizing { is_compressed });
         }
     }
 
     /// Adds a renewal to the next batch, after a precheck if it needs one. A stream's renewals stay in order.
     pub(crate) fn renew(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, lease: u64) {
-        let skips = self.skips_precheck(cx);
-        let Some(call) = self.conn().server.call(stream) else { return };
-        call.renewing += 1;
-        match call.unchecked.is_empty() {
-            true if skips => return door.renewals.push(cx.conn, stream, lease, cx.user),
+        let can_skip = self.can_skip_precheck(cx);
+        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        call.pending_renewals += 1;
+        match call.unchecked_renewals.is_empty() {
+            true if can_skip => return door.renewals.push(cx.conn, stream, lease, cx.user),
             true => precheck_renewal(cx, stream, lease),
             false => {}
         }
-        call.unchecked.push_back(lease);
+        call.unchecked_renewals.push_back(lease);
     }
 
     pub(crate) fn on_precheck(
@@ -114,18 +117,20 @@ impl Session {
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        answer: &[u8],
-    ) -> Result<(), Refusal> {
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
+        response: &[u8],
+    ) -> Result<(), Rejection> {
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
         cx.user = call.user;
-        match Precheck::open(answer).ok_or(malformed())? {
-            Precheck::Reply(reply) => return self.on_reply(door, cx, stream, false, reply),
-            Precheck::Writer { auth_revision } => self.conn().writer = Some((cx.user, auth_revision)),
-            Precheck::Permitted => {}
+        match PrecheckResult::decode(response).ok_or(malformed_reply())? {
+            PrecheckResult::Reply(reply) => return self.on_write_reply(door, cx, stream, false, reply),
+            PrecheckResult::Writer { auth_revision } => {
+                self.conn().verified_writer = Some((cx.user, auth_revision))
+            }
+            PrecheckResult::Permitted => {}
         }
-        let skips = self.skips_precheck(cx);
-        let Some(call) = self.conn().server.call(stream) else { return Ok(()) };
-        if let Phase::Checking { is_compressed } = call.phase {
+        let can_skip = self.can_skip_precheck(cx);
+        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+        if let Phase::Authorizing { is_compressed } = call.phase {
             let (method, message) = (call.method, std::mem::take(&mut call.message));
             if !is_compressed {
                 return self.execute(door, cx, stream, method, &message);
@@ -134,9 +139,9 @@ impl Session {
             cx.alarm_when_admitted();
             return Ok(());
         }
-        while let Some(lease) = call.unchecked.pop_front() {
+        while let Some(lease) = call.unchecked_renewals.pop_front() {
             door.renewals.push(cx.conn, stream, lease, cx.user);
-            if !skips && let Some(&next) = call.unchecked.front() {
+            if !can_skip && let Some(&next) = call.unchecked_renewals.front() {
                 precheck_renewal(cx, stream, next);
                 break;
             }
@@ -152,23 +157,23 @@ impl Session {
         cx: &mut Cx<'_>,
         stream: u32,
         is_simple: bool,
-        answer: Option<&[u8]>,
+        response: Option<&[u8]>,
     ) {
-        let Some(Precheck::Reply(reply)) = answer.and_then(Precheck::open) else {
-            return self.on_resolved(door, cx, stream, None);
+        let Some(PrecheckResult::Reply(reply)) = response.and_then(PrecheckResult::decode) else {
+            return self.on_user_resolved(door, cx, stream, None);
         };
-        let Some(token) = self.conn().server.call(stream).and_then(|call| call.token.as_ref()) else {
+        let Some(token) = self.conn().server.call_mut(stream).and_then(|call| call.token.as_ref()) else {
             return;
         };
         let (user, age) = ok_reply(reply).map_or((0, 0), |reply| auth::decode_user(reply.body));
         if !is_simple || user == 0 {
-            return self.on_resolved(door, cx, stream, Some(reply));
+            return self.on_user_resolved(door, cx, stream, Some(reply));
         }
-        let idle = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none());
-        if idle.is_some_and(|idle| idle.has_ended(token, Nanos(age), cx.now)) {
-            return self.refuse(cx, stream, &BAD_TOKEN);
+        let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none());
+        if idle_tokens.is_some_and(|idle_tokens| idle_tokens.has_expired(token, Nanos(age), cx.now)) {
+            return self.reject(cx, stream, &BAD_TOKEN);
         }
-        let payload = auth::resolve(token).encode();
-        cx.write(&auth_command(0), RESOLVE | u64::from(stream), |out| out.extend_from_slice(&payload));
+        let payload = auth::resolve_token_op(token).encode();
+        cx.write(&auth_command(0), TOKEN_RESOLVE | u64::from(stream), |out| out.extend_from_slice(&payload));
     }
 }

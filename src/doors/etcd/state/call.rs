@@ -6,37 +6,37 @@ use std::sync::Arc;
 use quorate_base::planted::{self, Bug};
 use quorate_base::{MemberChange, Nanos};
 
-use crate::codec::calls::Method;
+use crate::codec::methods::Method;
 use crate::codec::range::RangeOptions;
 use crate::passwords::Job;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::RangeScan;
-use crate::state::recipe::{Leftover, Recipe};
+use crate::state::recipe::{OrphanedKey, Recipe};
 
 /// The state of one call.
 pub(crate) struct Call {
     pub method: Method,
-    pub since: Nanos,
-    pub until: Nanos,
-    /// Whether the client chose the deadline `until`.
+    pub started_at: Nanos,
+    pub deadline: Nanos,
+    /// Whether `deadline` comes from the client's timeout rather than the server's.
     pub has_client_deadline: bool,
-    pub has_leader: bool,
+    pub requires_leader: bool,
     /// Whether the response headers have been sent.
-    pub begun: bool,
+    pub headers_sent: bool,
     /// Whether the client may compress messages with gzip.
-    pub is_packed: bool,
+    pub is_compressed: bool,
     /// The authenticated user, or 0. While `token` awaits its lookup, all input of the call is buffered.
     pub user: u32,
     pub token: Option<Vec<u8>>,
     /// Whether the client has half-closed the stream.
-    pub ended: bool,
-    /// The number of pending renewals.
-    pub renewing: u32,
+    pub is_half_closed: bool,
+    /// The number of lease renewals on a keep-alive stream that await a response.
+    pub pending_renewals: u32,
     /// The leases of those that wait for a precheck. That of the first is pending.
-    pub unchecked: VecDeque<u64>,
+    pub unchecked_renewals: VecDeque<u64>,
     /// The next watch id to assign on a watch stream.
-    pub next_id: i64,
-    /// An incomplete message. Later holds the request, if building the response needs it.
+    pub next_watch_id: i64,
+    /// Buffers a partly received message. Later holds the complete request if the response depends on it.
     pub message: Vec<u8>,
     pub phase: Phase,
     /// The job that the call has queued for the password thread.
@@ -47,12 +47,12 @@ pub(crate) struct Call {
 pub(crate) enum Phase {
     /// The call awaits more input.
     Receiving,
-    /// The request is complete and waits for a permit, or for the client to read.
+    /// The request is complete and waits for an admission permit, or for the client to read its output.
     Parked,
     /// Like `Parked`, for a request that is not decompressed yet.
     Compressed,
-    /// The request is complete and waits for the check of its permission.
-    Checking {
+    /// The request is complete and waits for a permission check.
+    Authorizing {
         is_compressed: bool,
     },
     /// The call awaits one reply from the realm.
@@ -60,25 +60,29 @@ pub(crate) enum Phase {
     /// The call awaits the read of a single key.
     Get(RangeOptions),
     /// The call awaits a transaction that puts a key if it is unchanged, and reads it otherwise.
-    Guarded,
+    GuardedPut,
     /// The call awaits the first part of a range.
     Range(RangeOptions),
-    Long(Box<RangeScan>),
-    Work(Box<HistoryScan>),
+    RangeScan(Box<RangeScan>),
+    HistoryScan(Box<HistoryScan>),
     Recipe(Box<Recipe>),
     /// The caller has passed the permission check. The call awaits the members' announcements.
-    Permitted,
+    Authorized,
     /// The call awaits the leader's verdict on a membership change.
-    Changing(Box<PendingChange>),
+    MemberChange(Box<PendingChange>),
 }
 
 /// The key to delete if this call ends without success.
-pub fn left_behind(call: &Call) -> Option<Leftover> {
+pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     match &call.phase {
         Phase::Recipe(recipe)
             if recipe.is_creator || planted::is(Bug::CleanUpAsServer) && !recipe.key.is_empty() =>
         {
-            Some(Leftover { key: recipe.key.clone(), created: recipe.created, user: call.user })
+            Some(OrphanedKey {
+                key: recipe.key.clone(),
+                create_revision: recipe.create_revision,
+                user: call.user,
+            })
         }
         _ => None,
     }
@@ -87,5 +91,5 @@ pub fn left_behind(call: &Call) -> Option<Leftover> {
 /// A membership change that was sent to the leader, and the members' announcements for the response.
 pub struct PendingChange {
     pub change: MemberChange,
-    pub announced: Vec<u8>,
+    pub announcements: Vec<u8>,
 }

@@ -1,130 +1,130 @@
-//! The state of a hash or snapshot in progress. `services::maintain` drives it.
+//! The state of a hash or snapshot in progress. `services::maintenance` advances it.
 
 use std::sync::Arc;
 
-use quorate_bolt::records::{self, Pair};
-use quorate_bolt::{HashKv, Plan, Writer};
+use quorate_bolt::records::{self, KeyValue};
+use quorate_bolt::{HashKv, LayoutPlanner, Writer};
 use quorate_door::Cx;
 use quorate_realms::kv::ops::Permission;
-use quorate_realms::kv::{Picture, Walk};
+use quorate_realms::kv::{HistoryCursor, ReadView};
 
 use crate::codec::cluster;
-use crate::codec::grpc::Refusal;
-use crate::config::minor;
+use crate::codec::grpc::Rejection;
+use crate::config::cluster_version;
 
-/// The storage version of a snapshot. An older etcd starts on it only if a downgrade was announced.
-pub fn storage(picture: &Picture) -> String {
-    picture.downgrade().map_or_else(minor, |minor| format!("3.{minor}.0"))
+/// The storage version of a snapshot. An older etcd can open the snapshot only if a downgrade was enabled.
+pub fn storage_version(view: &ReadView) -> String {
+    view.downgrade().map_or_else(cluster_version, |minor| format!("3.{minor}.0"))
 }
 
 /// A hash or snapshot in progress: a walk over the retained history.
 pub struct HistoryScan {
-    pub picture: Arc<Picture>,
-    pub walk: Walk,
+    pub view: Arc<ReadView>,
+    pub cursor: HistoryCursor,
     pub pass: HistoryPass,
 }
 
 pub enum HistoryPass {
     Hash(HashKv, u64),
     /// The first walk of a snapshot computes the file's layout.
-    Plan(Box<Export>, Box<Plan>),
-    Write(Box<Export>, Box<Writer>, u64),
-    /// A placeholder while the phase is being replaced.
-    Nothing,
+    Plan(Box<SnapshotExport>, Box<LayoutPlanner>),
+    Write(Box<SnapshotExport>, Box<Writer>, u64),
+    /// A placeholder while the pass is moved out.
+    Empty,
 }
 
-/// The buckets before and after the key bucket.
-pub struct Export {
-    pub before: Vec<(&'static str, Vec<Pair>)>,
-    pub after: Vec<(&'static str, Vec<Pair>)>,
+/// The bbolt buckets that a snapshot contains before and after the key bucket.
+pub struct SnapshotExport {
+    pub leading_buckets: Vec<(&'static str, Vec<KeyValue>)>,
+    pub trailing_buckets: Vec<(&'static str, Vec<KeyValue>)>,
     /// Whether the writer has reached the key bucket.
-    pub begun: bool,
-    pub storage: String,
+    pub has_started: bool,
+    pub storage_version: String,
 }
 
 impl HistoryScan {
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
-    pub fn hash(picture: &Arc<Picture>, revision: u64) -> Result<HistoryScan, Refusal> {
-        let revision = picture.readable(revision)?;
-        let hash = HashKv::new(compacted(picture), revision);
+    pub fn hash(view: &Arc<ReadView>, revision: u64) -> Result<HistoryScan, Rejection> {
+        let revision = view.resolve_revision(revision)?;
+        let hash = HashKv::new(compact_revision(view), revision);
         Ok(HistoryScan {
-            picture: picture.clone(),
-            walk: Walk::default(),
+            view: view.clone(),
+            cursor: HistoryCursor::default(),
             pass: HistoryPass::Hash(hash, revision),
         })
     }
 
-    pub fn snapshot(picture: &Arc<Picture>, cx: &Cx<'_>) -> HistoryScan {
-        let (mut plan, export) = (Plan::default(), Export::new(picture, cx));
-        for (name, pairs) in &export.before {
-            plan.bucket(name);
+    pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {
+        let (mut plan, export) = (LayoutPlanner::default(), SnapshotExport::new(view, cx));
+        for (name, pairs) in &export.leading_buckets {
+            plan.begin_bucket(name);
             pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
         }
-        plan.bucket(records::KEY);
+        plan.begin_bucket(records::KEY);
         HistoryScan {
-            picture: picture.clone(),
-            walk: Walk::default(),
+            view: view.clone(),
+            cursor: HistoryCursor::default(),
             pass: HistoryPass::Plan(Box::new(export), Box::new(plan)),
         }
     }
 }
 
 /// The compaction revision, or `None` if there has been no compaction.
-pub fn compacted(picture: &Picture) -> Option<u64> {
-    Some(picture.compacted()).filter(|revision| *revision > 0)
+pub fn compact_revision(view: &ReadView) -> Option<u64> {
+    Some(view.compacted()).filter(|revision| *revision > 0)
 }
 
-impl Export {
-    pub fn new(picture: &Picture, cx: &Cx<'_>) -> Export {
-        let auth = picture.auth().unwrap_or_default();
-        let settings = records::Auth { enabled: auth.is_on(), revision: auth.revision() };
+impl SnapshotExport {
+    pub fn new(view: &ReadView, cx: &Cx<'_>) -> SnapshotExport {
+        let auth = view.auth().unwrap_or_default();
+        let settings = records::Auth { enabled: auth.is_enabled(), revision: auth.revision() };
         let users = auth.users().map(|(name, password, roles)| {
             let roles = roles.iter().map(Vec::as_slice).collect();
             records::User { name, password, roles, no_password: Some(password.is_empty()) }.encode()
         });
-        let roles = auth.roles().map(|(name, permissions)| role(name, permissions));
-        let standing = cx.standing();
+        let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
+        let cluster_view = cx.cluster_view();
         let meta = records::Meta {
-            conf_state: Some(cluster::conf_state(standing)),
+            conf_state: Some(cluster::conf_state(cluster_view)),
             consistent_index: cx.applied().0.max(1),
-            term: standing.epoch.0.max(1),
-            finished_compact: compacted(picture),
-            scheduled_compact: compacted(picture),
-            storage_version: storage(picture),
+            term: cluster_view.epoch.0.max(1),
+            finished_compact: compact_revision(view),
+            scheduled_compact: compact_revision(view),
+            storage_version: storage_version(view),
         };
-        let versions = records::Cluster { version: storage(picture), downgrade: None };
-        let mut leases: Vec<Pair> = picture
+        let versions = records::Cluster { version: storage_version(view), downgrade: None };
+        let mut leases: Vec<KeyValue> = view
             .all_leases()
             .map(|(id, ttl)| records::Lease { id, ttl, remaining_ttl: 0 }.encode())
             .collect();
         leases.sort();
-        let mut members = cluster::members(standing);
+        let mut members = cluster::members_bucket(cluster_view);
         members.sort();
-        Export {
-            before: vec![
+        SnapshotExport {
+            leading_buckets: vec![
                 (records::ALARM, Vec::new()),
                 (records::AUTH, settings.encode()),
                 (records::AUTH_ROLES, roles.collect()),
                 (records::AUTH_USERS, users.collect()),
                 (records::CLUSTER, versions.encode()),
             ],
-            after: vec![
+            trailing_buckets: vec![
                 (records::LEASE, leases),
                 (records::MEMBERS, members),
                 (records::MEMBERS_REMOVED, Vec::new()),
                 (records::META, meta.encode()),
             ],
-            begun: false,
-            storage: storage(picture),
+            has_started: false,
+            storage_version: storage_version(view),
         }
     }
 }
 
-fn role(name: &[u8], permissions: &[Permission]) -> Pair {
-    let permissions = permissions.iter().map(|given| records::Permission {
-        kind: u64::from(given.kind),
-        key: &given.key,
-        range_end: &given.end,
+fn encode_role(name: &[u8], permissions: &[Permission]) -> KeyValue {
+    let permissions = permissions.iter().map(|permission| records::Permission {
+        kind: u64::from(permission.kind),
+        key: &permission.key,
+        range_end: &permission.end,
     });
     records::Role { name, permissions: permissions.collect() }.encode()
 }

@@ -1,8 +1,9 @@
-//! The state of a lane, a connection and a call. The modules in `services` act on it.
+//! The state of an edge, a connection and a call. The handlers in `services` operate on this state.
 
 pub mod call;
+pub mod edge;
 pub mod history_scan;
-pub mod lane;
+pub mod http;
 pub mod range_scan;
 pub mod recipe;
 pub mod relays;
@@ -11,6 +12,5 @@ pub mod session;
 pub mod sorted;
 mod usage;
 pub mod users;
-pub mod waits;
+pub mod v2_waiters;
 pub mod watches;
-pub mod web;

@@ -1,49 +1,49 @@
-//! A resumable scan over a long range. `services::long` drives it.
+//! A resumable scan over a long range. `services::long_reads` advances it.
 
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_door::watch::UNREAD_MAX;
-use quorate_realms::kv::ops::{Bounds, Record, flag};
-use quorate_realms::kv::{Picture, part, place};
+use quorate_door::watch::UNSENT_BYTES_MAX;
+use quorate_realms::kv::ops::{RangeParams, Record, flag};
+use quorate_realms::kv::{ReadView, continuation_key, remaining_range};
 use quorate_wire::protobuf::put_number;
 
-use crate::codec::grpc::Refusal;
+use crate::codec::grpc::Rejection;
 use crate::codec::range::RangeOptions;
-use crate::state::sorted::Sorted;
+use crate::state::sorted::SortedRecords;
 
 /// The maximum number of records that one turn visits.
 const RECORDS_PER_TURN: usize = 1_000;
-/// How long a range keeps its picture while the client reads nothing. A picture pins old pages in memory.
-const HOLD: Nanos = Nanos(1_000_000_000);
+/// How long a scan keeps its read view while the client is stalled. A view pins old pages in memory.
+const VIEW_STALL_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
 /// The state of a long range response.
 #[derive(Debug)]
 pub struct RangeScan {
     /// `None` if the picture was released because the client stopped reading, or because all records are sorted.
-    pub picture: Option<Arc<Picture>>,
+    pub view: Option<Arc<ReadView>>,
     /// The store's revision when the range started.
     pub revision: u64,
     /// The time at which the client stopped reading.
-    pub waits: Option<Nanos>,
+    pub stalled_since: Option<Nanos>,
     key: Vec<u8>,
     pub end: Vec<u8>,
     pub options: RangeOptions,
-    bounds: Bounds,
-    pub since: Nanos,
+    params: RangeParams,
+    pub started_at: Nanos,
     pub pass: Pass,
     /// The start of the next part, or its end in a descending scan.
-    pub next: Option<Vec<u8>>,
+    pub resume_key: Option<Vec<u8>>,
     pub count: u64,
     /// The number of records included in the response so far.
-    pub shown: u64,
-    more: bool,
-    /// The encoded size of those records.
-    pub length: u64,
+    pub returned_count: u64,
+    has_more: bool,
+    /// The encoded size of the records measured so far.
+    pub encoded_len: u64,
     /// The fields that follow the records in `Pass::Write`.
     pub tail: Vec<u8>,
     /// For an order other than by key: the records, and whether they are still being collected. The passes begin afterwards.
-    sorted: Sorted,
+    sorted: SortedRecords,
     pub is_sorting: bool,
 }
 
@@ -60,141 +60,145 @@ pub enum Pass {
 
 impl RangeScan {
     /// The bytes that the scan holds, without its picture.
-    pub fn memory(&self) -> usize {
-        size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted.memory()
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted.memory_bytes()
     }
 
     pub fn new(
-        picture: Arc<Picture>,
+        view: Arc<ReadView>,
         key: &[u8],
         end: &[u8],
         options: RangeOptions,
         now: Nanos,
         pass: Pass,
-    ) -> Result<RangeScan, Refusal> {
-        let at = picture.readable(options.revision.max(0) as u64)?;
-        let bounds = Bounds { revision: at, ..options.bounds() };
+    ) -> Result<RangeScan, Rejection> {
+        let revision = view.resolve_revision(options.revision.max(0) as u64)?;
+        let params = RangeParams { revision, ..options.range_params() };
         Ok(RangeScan {
-            revision: picture.revision(),
-            picture: Some(picture),
-            waits: None,
+            revision: view.revision(),
+            view: Some(view),
+            stalled_since: None,
             key: key.to_vec(),
             end: end.to_vec(),
             options,
-            bounds,
-            since: now,
+            params,
+            started_at: now,
             pass,
-            next: None,
+            resume_key: None,
             count: 0,
-            shown: 0,
-            more: false,
-            length: 0,
+            returned_count: 0,
+            has_more: false,
+            encoded_len: 0,
             tail: Vec::new(),
-            sorted: Sorted::default(),
-            is_sorting: !options.is_in_order(),
+            sorted: SortedRecords::default(),
+            is_sorting: !options.is_key_order(),
         })
     }
 
-    /// Resumes with a new picture. Fails if the range's revision has been compacted meanwhile.
-    pub fn resume(&mut self, picture: &Arc<Picture>) -> Result<(), Refusal> {
-        picture.readable(self.bounds.revision)?;
-        self.picture = Some(picture.clone());
+    /// Resumes with a new read view. Fails if the range's revision has been compacted in the meantime.
+    pub fn resume(&mut self, view: &Arc<ReadView>) -> Result<(), Rejection> {
+        view.resolve_revision(self.params.revision)?;
+        self.view = Some(view.clone());
         Ok(())
     }
 
-    /// Notes that the client reads again. Returns the range if a new picture is needed.
-    pub fn wake(&mut self) -> Option<(&[u8], &[u8])> {
-        self.waits = None;
-        let scans = self.is_sorting || self.options.is_in_order();
-        (scans && self.picture.is_none()).then_some((&self.key, &self.end))
+    /// Records that the client is reading again. Returns the key range if the scan needs a new read view.
+    pub fn clear_stall(&mut self) -> Option<(&[u8], &[u8])> {
+        self.stalled_since = None;
+        let scans = self.is_sorting || self.options.is_key_order();
+        (scans && self.view.is_none()).then_some((&self.key, &self.end))
     }
 
-    /// Releases the picture if the client has been stalled for `HOLD`. Returns the time of the next check.
+    /// Releases the read view if the client has been stalled for `VIEW_STALL_TIMEOUT`. Returns the time of the next check.
     pub fn release_if_stalled(&mut self, now: Nanos) -> Option<Nanos> {
-        let until = self.waits?.plus(HOLD);
-        if now >= until {
-            self.picture = None;
+        let deadline = self.stalled_since?.plus(VIEW_STALL_TIMEOUT);
+        if now >= deadline {
+            self.view = None;
         }
-        self.picture.is_some().then_some(until)
+        self.view.is_some().then_some(deadline)
     }
 
-    /// Scans the next part and calls `show` for each record of the response. Returns true after the last part.
-    pub fn part(&mut self, room: usize, mut show: impl FnMut(&Record<'_>) -> usize) -> bool {
-        let Some(picture) = self.picture.clone() else { return false };
-        let most = if self.is_sorting { u64::MAX } else { self.options.shown_max() };
-        let (counts_only, writes) = (self.options.counts_only(), self.pass == Pass::Write);
-        let (mut count, mut shown, mut more, mut bytes) = (self.count, self.shown, self.more, 0);
-        // `full` is where the output filled up. From `rest` on, records are only counted.
-        let (mut full, mut rest, mut visits) = (None, None, picture.visits(RECORDS_PER_TURN));
-        let (back, filters) = (self.bounds.flags & flag::DESCEND != 0, self.bounds.filters());
-        let range = part(&self.key, &self.end, back, self.next.as_deref());
-        let mut next = picture.scan(range, &self.bounds, &mut visits, |record, passes| {
-            let is_shown = passes && !counts_only && shown < most;
-            if is_shown && bytes >= room {
-                full = Some(place(record.key, back));
+    /// Scans the next part and calls `emit` for each record of the response. Returns true after the last part.
+    pub fn scan_part(&mut self, bytes_max: usize, mut emit: impl FnMut(&Record<'_>) -> usize) -> bool {
+        let Some(view) = self.view.clone() else { return false };
+        let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
+        let (counts_only, is_write_pass) = (self.options.is_count_only(), self.pass == Pass::Write);
+        let (mut count, mut returned_count, mut has_more, mut bytes) =
+            (self.count, self.returned_count, self.has_more, 0);
+        // `overflow_key` is where the output filled up. From `count_from` on, records are only counted.
+        let (mut overflow_key, mut count_from, mut budget) =
+            (None, None, view.visit_budget(RECORDS_PER_TURN));
+        let (is_descending, has_filters) =
+            (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
+        let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
+        let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
+            let is_included = is_match && !counts_only && returned_count < limit;
+            if is_included && bytes >= bytes_max {
+                overflow_key = Some(continuation_key(record.key, is_descending));
                 return false;
             }
-            more |= passes && !is_shown;
-            if !is_shown && !filters {
-                rest = Some(place(record.key, back));
+            has_more |= is_match && !is_included;
+            if !is_included && !has_filters {
+                count_from = Some(continuation_key(record.key, is_descending));
                 return false;
             }
             count += 1;
-            if is_shown {
-                bytes += show(record);
-                shown += 1;
+            if is_included {
+                bytes += emit(record);
+                returned_count += 1;
             }
-            !(writes && shown == most) // The first scan has counted the remaining records.
+            !(is_write_pass && returned_count == limit) // The `Measure` pass has already counted the rest.
         });
-        if let Some(rest) = rest {
-            let range = part(&self.key, &self.end, back, Some(&rest));
-            let counted = picture.count(range, &self.bounds, &mut visits);
-            count += counted.0;
-            next = counted.1;
+        if let Some(count_from) = count_from {
+            let range = remaining_range(&self.key, &self.end, is_descending, Some(&count_from));
+            let remainder = view.count(range, &self.params, &mut budget);
+            count += remainder.0;
+            next_key = remainder.1;
         }
-        (self.count, self.shown, self.more) = (count, shown, more);
-        self.next = full.or(next);
-        self.next.is_none()
+        (self.count, self.returned_count, self.has_more) = (count, returned_count, has_more);
+        self.resume_key = overflow_key.or(next_key);
+        self.resume_key.is_none()
     }
 
     /// Sorts the next part of the range into the earlier ones.
     pub fn sort_part(&mut self) {
-        let (options, mut sorted, mut one) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
-        let is_last = self.part(quorate_base::work::TURN, |record| {
-            one.clear();
-            options.put_one(&mut one, record);
-            sorted.add(&options, record, &one)
+        let (options, mut sorted, mut encoded) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
+        let is_last = self.scan_part(quorate_base::work::TURN_BUDGET, |record| {
+            encoded.clear();
+            options.put_kv(&mut encoded, record);
+            sorted.add(&options, record, &encoded)
         });
         if is_last {
-            (self.is_sorting, self.picture, self.shown) = (false, None, 0);
-            (self.length, self.more) = (sorted.length as u64, sorted.added > options.shown_max());
+            (self.is_sorting, self.view, self.returned_count) = (false, None, 0);
+            (self.encoded_len, self.has_more) =
+                (sorted.encoded_len as u64, sorted.added_count > options.records_max());
         }
         self.sorted = sorted;
     }
 
-    /// Encodes about `UNREAD_MAX` bytes of records. Also returns whether they were the last.
-    pub fn records(&mut self) -> (Vec<u8>, bool) {
+    /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether they were the last.
+    pub fn encode_part(&mut self) -> (Vec<u8>, bool) {
         let (options, mut part) = (self.options, Vec::new());
-        if !options.is_in_order() {
-            while part.len() < UNREAD_MAX
-                && let Some(record) = self.sorted.pop(options.descends())
+        if !options.is_key_order() {
+            while part.len() < UNSENT_BYTES_MAX
+                && let Some(record) = self.sorted.pop(options.is_descending())
             {
                 part.extend_from_slice(&record);
-                self.shown += 1;
+                self.returned_count += 1;
             }
             return (part, self.sorted.is_empty());
         }
-        let is_last = self.part(UNREAD_MAX, |record| {
-            let before = part.len();
-            options.put_one(&mut part, record);
-            part.len() - before
+        let is_last = self.scan_part(UNSENT_BYTES_MAX, |record| {
+            let start_len = part.len();
+            options.put_kv(&mut part, record);
+            part.len() - start_len
         });
         (part, is_last)
     }
 
     /// Appends the fields that follow the records.
     pub fn put_tail(&self, out: &mut Vec<u8>) {
-        put_number(out, 3, u64::from(self.more && !self.options.counts_only()));
+        put_number(out, 3, u64::from(self.has_more && !self.options.is_count_only()));
         put_number(out, 4, self.count);
     }
 }

@@ -6,26 +6,26 @@ use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_base::{Identity, Nanos};
-use quorate_door::watch::{UNREAD_MAX, Watching};
-use quorate_door::{Cx, Numbered};
+use quorate_door::watch::{UNSENT_BYTES_MAX, WatchSet};
+use quorate_door::{Cx, HasDoorId};
 use quorate_wire::server::Server;
 
 use crate::codec::http1::Http1;
-use crate::config::{CALLS, CALLS_CLEAR, DOOR};
-use crate::metrics::Counts;
+use crate::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, DOOR_ID};
+use crate::metrics::EdgeMetrics;
 use crate::state::call::{Call, Phase};
+use crate::state::http::{HttpStream, V2Request};
 use crate::state::users::CertificateUser;
 use crate::state::watches::WatchTable;
-use crate::state::web::{V2, Web};
 
 /// One client connection. It stays small until the first bytes arrive, because many connections are idle.
 pub struct Session {
-    pub(crate) from: IpAddr,
-    pub(crate) since: Nanos,
-    pub(crate) watching: Watching,
-    pub(crate) by: Option<Box<CertificateUser>>,
+    pub(crate) remote_ip: IpAddr,
+    pub(crate) connected_at: Nanos,
+    pub(crate) watch_set: WatchSet,
+    pub(crate) cert_user: Option<Box<CertificateUser>>,
     /// The listener that accepted the connection. Some listeners serve only probes and metrics.
-    pub(crate) at: Listener,
+    pub(crate) listener: Listener,
     pub(crate) conn: Option<Box<Connection>>,
 }
 
@@ -35,28 +35,40 @@ pub(crate) struct Connection {
     pub http1: Option<Http1>,
     pub server: Server<Call>,
     /// The streams that carry plain HTTP instead of gRPC.
-    pub web: BTreeMap<u32, Web>,
+    pub http_streams: BTreeMap<u32, HttpStream>,
     /// The stream id of the latest HTTP/1.1 request.
-    pub last: u32,
-    /// Streams whose work waits for a permit, or for their client to read.
+    pub last_http1_stream: u32,
+    /// Streams that wait for an admission permit, or for their client to read its output.
     pub parked: VecDeque<u32>,
-    /// A request that cannot be parked has run without a permit. Further input waits for one.
-    pub is_overdrawn: bool,
+    /// Set when a request that cannot be parked has run without an admission permit. Input pauses until a permit is available.
+    pub needs_permit: bool,
     /// The user whose writes need no precheck, and the revision of users and roles for which that holds.
-    pub writer: Option<(u32, u64)>,
+    pub verified_writer: Option<(u32, u64)>,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
-    pub long: VecDeque<u32>,
+    pub ready_scans: VecDeque<u32>,
     /// The time of the next check for timeouts.
-    pub alarm: Nanos,
+    pub next_timeout: Nanos,
     pub leaderless_since: Nanos,
-    pub counts: Arc<Counts>,
+    pub metrics: Arc<EdgeMetrics>,
 }
 
 impl Session {
-    pub fn new(from: IpAddr, since: Nanos, by: Option<&Identity>, at: Listener) -> Session {
-        let by = by.and_then(CertificateUser::new).map(Box::new);
-        Session { from, since, watching: Watching::default(), by, at, conn: None }
+    pub fn new(
+        remote_ip: IpAddr,
+        connected_at: Nanos,
+        identity: Option<&Identity>,
+        listener: Listener,
+    ) -> Session {
+        let identity = identity.and_then(CertificateUser::new).map(Box::new);
+        Session {
+            remote_ip,
+            connected_at,
+            watch_set: WatchSet::default(),
+            cert_user: identity,
+            listener,
+            conn: None,
+        }
     }
 
     /// The connection's state. Panics if no bytes have arrived yet.
@@ -66,83 +78,87 @@ impl Session {
 
     pub(crate) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
         let conn = self.conn();
-        // Long calls continue in the next turn, so that other connections can run.
-        cx.alarm(if conn.long.is_empty() { conn.alarm.min(conn.watches.due()) } else { cx.now });
+        // Scans continue in the next turn, so that other connections can run.
+        cx.set_alarm(if conn.ready_scans.is_empty() {
+            conn.next_timeout.min(conn.watches.deadline())
+        } else {
+            cx.now
+        });
     }
 
     /// Stores the request in its call, because building the response needs it.
-    pub(crate) fn keep(&mut self, stream: u32, message: &[u8]) {
-        if let Some(call) = self.conn().server.call(stream) {
+    pub(crate) fn store_request(&mut self, stream: u32, message: &[u8]) {
+        if let Some(call) = self.conn().server.call_mut(stream) {
             call.message = message.to_vec();
         }
     }
 
     /// Whether this connection's listener serves calls in addition to probes and metrics.
-    pub(crate) fn has_calls(&self) -> bool {
-        matches!(self.at, CALLS | CALLS_CLEAR)
+    pub(crate) fn serves_calls(&self) -> bool {
+        matches!(self.listener, CLIENT_LISTENER | CLIENT_PLAIN_LISTENER)
     }
 
     /// The pending v2 request on a stream.
-    pub(crate) fn v2(&mut self, stream: u32) -> Option<&mut V2> {
-        self.conn().web.get_mut(&stream).and_then(Web::v2)
+    pub(crate) fn v2_request(&mut self, stream: u32) -> Option<&mut V2Request> {
+        self.conn().http_streams.get_mut(&stream).and_then(HttpStream::v2_request)
     }
 
-    /// Suspends a long call until its client has read the previous part.
+    /// Suspends a scan until its client has read the previous part.
     pub(crate) fn park(&mut self, cx: &mut Cx<'_>, stream: u32) {
         self.conn().parked.push_back(stream);
-        cx.alarm_when_read();
+        cx.alarm_when_drained();
     }
 }
 
 impl Connection {
-    pub fn new(http1: Option<Http1>, counts: Arc<Counts>) -> Connection {
+    pub fn new(http1: Option<Http1>, metrics: Arc<EdgeMetrics>) -> Connection {
         Connection {
             http1,
-            web: BTreeMap::new(),
-            last: 0,
-            is_overdrawn: false,
-            writer: None,
+            http_streams: BTreeMap::new(),
+            last_http1_stream: 0,
+            needs_permit: false,
+            verified_writer: None,
             server: Server::default(),
             parked: VecDeque::new(),
             watches: WatchTable::default(),
-            long: VecDeque::new(),
-            alarm: Nanos::MAX,
+            ready_scans: VecDeque::new(),
+            next_timeout: Nanos::MAX,
             leaderless_since: Nanos(0),
-            counts,
+            metrics,
         }
     }
 
     /// Whether the stream counts as a gRPC call. Probes and other pages do not.
-    pub fn is_counted(&self, stream: u32) -> bool {
-        self.web.get(&stream).is_none_or(Web::is_call)
+    pub fn is_grpc_call(&self, stream: u32) -> bool {
+        self.http_streams.get(&stream).is_none_or(HttpStream::is_call)
     }
 
     /// Counts a finished call. `now` is `None` if the connection has closed, in which case no latency is recorded.
-    pub fn count_end(&mut self, now: Option<Nanos>, stream: u32, code: u8) {
-        if self.is_counted(stream)
-            && let Some(call) = self.server.call(stream)
+    pub fn record_call_end(&mut self, now: Option<Nanos>, stream: u32, code: u8) {
+        if self.is_grpc_call(stream)
+            && let Some(call) = self.server.call_mut(stream)
         {
-            self.counts.end(call.method, code, now.map(|now| now.since(call.since)));
+            self.metrics.on_call_end(call.method, code, now.map(|now| now.since(call.started_at)));
         }
     }
 
     /// Whether the connection has too much unread output to start another call.
     pub fn is_congested(&self, cx: &Cx<'_>) -> bool {
-        self.server.unsent() + cx.out_len() > 4 * UNREAD_MAX
+        self.server.unsent_bytes() + cx.out_len() > 4 * UNSENT_BYTES_MAX
     }
 
     /// Whether the input must wait for a permit.
     pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
-        self.is_overdrawn = self.is_overdrawn && !cx.admits();
-        self.is_overdrawn || cx.has_spent_turn()
+        self.needs_permit = self.needs_permit && !cx.can_admit();
+        self.needs_permit || cx.has_spent_turn()
     }
 
     /// Explains why a call has timed out. Returns `None` for methods that may wait indefinitely.
     pub fn timeout_reason(&mut self, stream: u32) -> Option<&'static str> {
-        let has_answer = self.server.unsent_of(stream) > 0;
-        let call = self.server.call(stream).filter(|call| !call.method.is_patient())?;
+        let has_response = self.server.stream_unsent_bytes(stream) > 0;
+        let call = self.server.call_mut(stream).filter(|call| !call.method.is_long_running())?;
         Some(match call.phase {
-            _ if has_answer => "the client has not read the response",
+            _ if has_response => "the client has not read the response",
             Phase::Receiving => "the client has not sent the whole request",
             Phase::Parked | Phase::Compressed => {
                 "the client had too much unread output, or too many requests were pending"
@@ -152,6 +168,6 @@ impl Connection {
     }
 }
 
-impl Numbered for Session {
-    const DOOR: u32 = DOOR;
+impl HasDoorId for Session {
+    const DOOR_ID: u32 = DOOR_ID;
 }

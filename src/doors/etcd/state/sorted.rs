@@ -10,47 +10,47 @@ use crate::codec::range::RangeOptions;
 const ENTRY_BYTES: usize = 128;
 
 /// The sort key, and a number that keeps equal records in key order.
-type Rank = (u64, Box<[u8]>, u64);
+type SortKey = (u64, Box<[u8]>, u64);
 
 #[derive(Debug, Default)]
-pub struct Sorted {
+pub struct SortedRecords {
     /// The encoded records.
-    all: BTreeMap<Rank, Box<[u8]>>,
+    records: BTreeMap<SortKey, Box<[u8]>>,
     /// The number of records that were added, including those beyond the limit.
-    pub added: u64,
+    pub added_count: u64,
     /// The bytes of the records, and of their sort keys.
-    pub length: usize,
+    pub encoded_len: usize,
     key_bytes: usize,
 }
 
-impl Sorted {
-    pub fn memory(&self) -> usize {
-        self.length + self.key_bytes + self.all.len() * ENTRY_BYTES
+impl SortedRecords {
+    pub fn memory_bytes(&self) -> usize {
+        self.encoded_len + self.key_bytes + self.records.len() * ENTRY_BYTES
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.records.is_empty()
     }
 
     /// Adds a record, and drops the last one if the limit is exceeded. Returns the bytes that it has copied.
     pub fn add(&mut self, options: &RangeOptions, record: &Record<'_>, encoded: &[u8]) -> usize {
         let (number, bytes) = options.sort_key(record);
-        let nth = if options.descends() { !self.added } else { self.added };
-        self.all.insert((number, bytes.into(), nth), encoded.into());
-        self.added += 1;
-        self.length += encoded.len();
+        let sequence = if options.is_descending() { !self.added_count } else { self.added_count };
+        self.records.insert((number, bytes.into(), sequence), encoded.into());
+        self.added_count += 1;
+        self.encoded_len += encoded.len();
         self.key_bytes += bytes.len();
-        if self.added > options.shown_max() {
-            self.pop(!options.descends());
+        if self.added_count > options.records_max() {
+            self.pop(!options.is_descending());
         }
         ENTRY_BYTES + bytes.len() + encoded.len()
     }
 
     /// Removes the greatest or the least record.
-    pub fn pop(&mut self, greatest: bool) -> Option<Box<[u8]>> {
-        let (rank, encoded) = if greatest { self.all.pop_last() } else { self.all.pop_first() }?;
-        self.length -= encoded.len();
-        self.key_bytes -= rank.1.len();
+    pub fn pop(&mut self, from_back: bool) -> Option<Box<[u8]>> {
+        let (sort_key, encoded) = if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
+        self.encoded_len -= encoded.len();
+        self.key_bytes -= sort_key.1.len();
         Some(encoded)
     }
 }

@@ -1,71 +1,72 @@
-//! The memory that a connection holds.
+//! Memory accounting for a connection.
 
-use quorate_door::{Revoked, Usage};
-use quorate_wire::server::Memory;
+use quorate_door::{RevokedViews, Usage};
+use quorate_wire::server::MemoryUsage;
 
 use crate::codec::http1::Http1;
 use crate::state::call::{Call, Phase};
+use crate::state::http::{HttpStream, Route};
 use crate::state::recipe::Recipe;
 use crate::state::renewals::Renewal;
 use crate::state::session::{Connection, Session};
-use crate::state::watches::{Deferred, WatchState};
-use crate::state::web::{Route, Web};
+use crate::state::watches::{DeferredResponse, WatchState};
 
 /// An estimate for the buffers of a hash or a snapshot.
 const SCAN_BYTES: usize = 64 << 10;
 
 impl Session {
-    pub fn holds(&mut self, pictures: &Revoked) -> bool {
-        self.conn.iter_mut().flat_map(|conn| conn.server.calls()).any(|(_, call)| match &call.phase {
-            Phase::Long(scan) => scan.picture.as_ref().is_some_and(|picture| pictures.contains(picture)),
-            Phase::Work(scan) => pictures.contains(&scan.picture),
+    pub fn holds_revoked_view(&mut self, revoked: &RevokedViews) -> bool {
+        self.conn.iter_mut().flat_map(|conn| conn.server.calls_mut()).any(|(_, call)| match &call.phase {
+            Phase::RangeScan(scan) => scan.view.as_ref().is_some_and(|view| revoked.contains(view)),
+            Phase::HistoryScan(scan) => revoked.contains(&scan.view),
             _ => false,
         })
     }
 
     pub fn usage(&mut self) -> Usage {
-        let Some(Connection { server, web, http1, watches, parked, .. }) = self.conn.as_deref_mut() else {
+        let Some(Connection { server, http_streams, http1, watches, parked, .. }) = self.conn.as_deref_mut()
+        else {
             return Usage::default();
         };
-        let calls = server.memory(|stream, call| {
-            let memory = of_call(call);
-            Memory { input: memory.input + web.get(&stream).map_or(0, of_web), ..memory }
+        let calls = server.memory_usage(|stream, call| {
+            let memory = call_memory(call);
+            MemoryUsage { input: memory.input + http_streams.get(&stream).map_or(0, http_memory), ..memory }
         });
         Usage {
             requests: calls.input
-                + http1.as_ref().map_or(0, Http1::memory)
+                + http1.as_ref().map_or(0, Http1::memory_bytes)
                 + parked.capacity() * size_of::<u32>(),
             responses: calls.output
-                + watches.held_bytes
-                + watches.deferred.capacity() * size_of::<Deferred>(),
-            // A watch is in two maps, whose nodes are half full.
-            watches: self.watching.bytes() + watches.all.len() * 3 * size_of::<WatchState>(),
-            parked: 0,
+                + watches.buffered_bytes
+                + watches.deferred.capacity() * size_of::<DeferredResponse>(),
+            // Each watch has entries in two B-trees, whose nodes may be half empty.
+            watches: self.watch_set.bytes() + watches.by_number.len() * 3 * size_of::<WatchState>(),
+            blocking_queries: 0,
         }
     }
 }
 
-fn of_call(call: &Call) -> Memory {
+fn call_memory(call: &Call) -> MemoryUsage {
     // A job has a copy of the password.
     let copies = 1 + usize::from(call.job.is_some());
     let input = copies * call.message.capacity()
         + call.token.as_ref().map_or(0, Vec::capacity)
-        + call.unchecked.capacity() * size_of::<u64>()
-        + call.renewing as usize * 2 * size_of::<Renewal>();
+        + call.unchecked_renewals.capacity() * size_of::<u64>()
+        + call.pending_renewals as usize * 2 * size_of::<Renewal>();
     match &call.phase {
-        Phase::Long(scan) => Memory { input, output: scan.memory() },
-        Phase::Work(scan) => Memory { input, output: SCAN_BYTES + scan.walk.memory() },
+        Phase::RangeScan(scan) => MemoryUsage { input, output: scan.memory_bytes() },
+        Phase::HistoryScan(scan) => MemoryUsage { input, output: SCAN_BYTES + scan.cursor.memory_bytes() },
         // A recipe has up to three keys that begin with its name.
-        Phase::Recipe(recipe) => Memory {
+        Phase::Recipe(recipe) => MemoryUsage {
             input: input + size_of::<Recipe>() + 4 * recipe.name.len() + recipe.value.len(),
             output: recipe.leader_scan.as_ref().map_or(0, |scan| scan.oldest.len()),
         },
-        _ => Memory { input, output: 0 },
+        _ => MemoryUsage { input, output: 0 },
     }
 }
 
-fn of_web(web: &Web) -> usize {
-    let headers: usize = web.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
-    let route = if let Route::V2(v2) = &web.route { v2.memory() } else { 0 };
-    2 * size_of::<Web>() + web.body.capacity() + headers + route
+fn http_memory(stream: &HttpStream) -> usize {
+    let headers: usize = stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
+    let route = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
+    2 * size_of::<HttpStream>() + stream.body.capacity() + headers + route
 }

@@ -21,7 +21,7 @@ pub struct TokenCache {
 
 impl TokenCache {
     pub fn user(&self, token: &[u8], now: Nanos) -> Option<u32> {
-        self.users.get(token).filter(|(_, until)| now < *until).map(|(user, _)| *user)
+        self.users.get(token).filter(|(_, expires_at)| now < *expires_at).map(|(user, _)| *user)
     }
 
     pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos, ttl: Nanos) {
@@ -33,42 +33,43 @@ impl TokenCache {
     }
 }
 
-/// Ends simple tokens that were not used on this node for some time. As in etcd, each member decides that for itself.
+/// Expires simple tokens that have not been used on this node within the TTL. As in etcd, each member tracks expiry
+/// independently.
 #[derive(Debug)]
 pub struct IdleTokens {
     ttl: Nanos,
-    /// When each token ends. The lanes look here only when their caches miss.
-    ends: Mutex<BTreeMap<Vec<u8>, Nanos>>,
+    /// The expiry time of each token. Edges consult this map only on a cache miss.
+    expiries: Mutex<BTreeMap<Vec<u8>, Nanos>>,
 }
 
 impl IdleTokens {
     pub fn new(ttl: Nanos) -> IdleTokens {
-        IdleTokens { ttl, ends: Mutex::default() }
+        IdleTokens { ttl, expiries: Mutex::default() }
     }
 
-    /// How long a lane may accept a token without a renewal.
-    pub fn cached_for(&self) -> Nanos {
+    /// How long an edge may cache a token before it must call `renew` again.
+    pub fn cache_ttl(&self) -> Nanos {
         USER_CACHE_TTL.min(Nanos(self.ttl.0 / 4))
     }
 
     /// Whether a token that was issued at least `age` ago has certainly ended.
-    pub fn has_ended(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
-        let ends = self.ends.lock().expect("the lock is not poisoned");
-        age >= self.ttl && ends.get(token).is_none_or(|end| now >= *end)
+    pub fn has_expired(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
+        let expiries = self.expiries.lock().expect("the lock is not poisoned");
+        age >= self.ttl && expiries.get(token).is_none_or(|expiry| now >= *expiry)
     }
 
-    /// Notes a use of a token that was issued `age` ago. Returns false if it has ended.
+    /// Records a use of a token that was issued `age` ago. Returns false if the token has expired.
     pub fn renew(&self, token: &[u8], age: Nanos, now: Nanos) -> bool {
-        let is_valid = !self.has_ended(token, age, now);
+        let is_valid = !self.has_expired(token, age, now);
         if is_valid {
-            let mut ends = self.ends.lock().expect("the lock is not poisoned");
-            if ends.len() >= CACHED_MAX {
-                // The owners of forgotten tokens log in again.
-                let mut times: Vec<Nanos> = ends.values().copied().collect();
+            let mut expiries = self.expiries.lock().expect("the lock is not poisoned");
+            if expiries.len() >= CACHED_MAX {
+                // Evict the older half. Clients whose tokens are evicted must log in again.
+                let mut times: Vec<Nanos> = expiries.values().copied().collect();
                 let median = *times.select_nth_unstable(CACHED_MAX / 2).1;
-                ends.retain(|_, end| *end > median);
+                expiries.retain(|_, expiry| *expiry > median);
             }
-            ends.insert(token.to_vec(), now.plus(self.ttl).plus(self.cached_for()));
+            expiries.insert(token.to_vec(), now.plus(self.ttl).plus(self.cache_ttl()));
         }
         is_valid
     }
@@ -79,16 +80,16 @@ impl IdleTokens {
 pub struct CertificateUser {
     pub name: Vec<u8>,
     pub user: u32,
-    pub until: Nanos,
+    pub expires_at: Nanos,
 }
 
 impl CertificateUser {
-    pub fn new(by: &Identity) -> Option<CertificateUser> {
-        Some(CertificateUser { name: by.common_name()?.into_bytes(), user: 0, until: Nanos(0) })
+    pub fn new(identity: &Identity) -> Option<CertificateUser> {
+        Some(CertificateUser { name: identity.common_name()?.into_bytes(), user: 0, expires_at: Nanos(0) })
     }
 
     /// Expires the cached user. Needed when authentication was enabled after the lookup.
     pub fn expire(&mut self) {
-        self.until = Nanos(0);
+        self.expires_at = Nanos(0);
     }
 }

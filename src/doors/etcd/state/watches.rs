@@ -1,4 +1,4 @@
-//! The watches of one connection, as its client knows them.
+//! The client-visible state of one connection's watches.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -9,25 +9,25 @@ use quorate_base::Nanos;
 #[derive(Debug, Default)]
 pub(crate) struct WatchTable {
     /// The watches, by their number within the connection.
-    pub all: BTreeMap<u64, WatchState>,
+    pub by_number: BTreeMap<u64, WatchState>,
     /// Watch numbers, by stream and watch id.
     pub ids: BTreeMap<(u32, i64), u64>,
-    pub next: u64,
-    /// The memory of `WatchState::held` in all watches.
-    pub held_bytes: usize,
+    pub last_number: u64,
+    /// The memory of `WatchState::buffered_events` in all watches.
+    pub buffered_bytes: usize,
     /// The time of the next progress notification, or 0 if no watch wants one.
-    pub tick: Nanos,
+    pub next_progress_at: Nanos,
     /// Responses that wait for a read of the current revision. The queue keeps them in order with each other and with events.
-    pub deferred: VecDeque<Deferred>,
+    pub deferred: VecDeque<DeferredResponse>,
 }
 
 #[derive(Debug)]
-pub enum Deferred {
-    /// A watch was cancelled or refused.
+pub enum DeferredResponse {
+    /// A watch was cancelled or rejected.
     Canceled { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
-    /// A progress response. It is sent only if the stream's watches are up to date: those numbered up to `upto`, and those
+    /// A progress response. It is sent only if the stream's watches are up to date: those numbered up to `last_number`, and those
     /// confirmed since.
-    Progress { stream: u32, upto: u64 },
+    Progress { stream: u32, last_number: u64 },
 }
 
 #[derive(Debug, Default)]
@@ -36,26 +36,26 @@ pub struct WatchState {
     pub id: i64,
     pub no_puts: bool,
     pub no_deletions: bool,
-    pub in_parts: bool,
-    pub progress: bool,
+    pub fragment: bool,
+    pub progress_notify: bool,
     /// Whether the `created` response has been sent.
-    pub opened: bool,
+    pub is_created: bool,
     /// Whether the watch is internal: its events wake a lock or election call instead of going to the client.
     pub is_internal: bool,
     /// Whether no event has been sent since the last progress tick.
-    pub is_quiet: bool,
+    pub is_idle: bool,
     /// The buffered events of an incomplete revision.
-    pub held: Vec<u8>,
+    pub buffered_events: Vec<u8>,
 }
 
 impl WatchTable {
-    pub fn due(&self) -> Nanos {
-        if self.tick == Nanos(0) { Nanos::MAX } else { self.tick }
+    pub fn deadline(&self) -> Nanos {
+        if self.next_progress_at == Nanos(0) { Nanos::MAX } else { self.next_progress_at }
     }
 }
 
 impl WatchState {
-    pub fn filter(&mut self, filter: u64) {
+    pub fn add_filter(&mut self, filter: u64) {
         match filter {
             0 => self.no_puts = true,
             1 => self.no_deletions = true,
@@ -63,7 +63,7 @@ impl WatchState {
         }
     }
 
-    pub fn wants(&self, deletion: bool) -> bool {
-        !(if deletion { self.no_deletions } else { self.no_puts })
+    pub fn accepts(&self, is_deletion: bool) -> bool {
+        !(if is_deletion { self.no_deletions } else { self.no_puts })
     }
 }

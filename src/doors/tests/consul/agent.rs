@@ -1,27 +1,27 @@
 //! Tests of the agent endpoints, called from the server's host and from other hosts.
 
 use quorate_base::NodeId;
-use quorate_doors::Standing;
-use quorate_observe::lines::{self, Line};
-use quorate_pipeline::parcel::EdgeOut;
+use quorate_doors::ClusterView;
+use quorate_observe::recent_log::{self, LogLine};
+use quorate_pipeline::message::EdgeOut;
 use quorate_realms::Member;
-use quorate_realms::catalog::STATE;
+use quorate_realms::catalog::QUERY_STATE;
 use quorate_state::RealmId;
 use serde_json::Value;
 use tracing::Level;
 
-use super::{ask, connect, heard, world};
+use super::{call, connect, receive, world};
 use crate::world::World;
 
 const SECOND: u64 = 1_000_000_000;
 
 /// Sends a PUT and expects an empty response.
 fn put(world: &mut World, conn: quorate_base::ConnId, path: &str, body: &str) {
-    assert_eq!(ask(world, conn, &format!("PUT /v1/agent/{path}"), body).1, "", "{path}");
+    assert_eq!(call(world, conn, &format!("PUT /v1/agent/{path}"), body).1, "", "{path}");
 }
 
 fn get(world: &mut World, conn: quorate_base::ConnId, path: &str) -> (u16, Value) {
-    let (status, body, _) = ask(world, conn, &format!("GET /v1/agent/{path}"), "");
+    let (status, body, _) = call(world, conn, &format!("GET /v1/agent/{path}"), "");
     (status, serde_json::from_str(&body).unwrap_or(Value::String(body)))
 }
 
@@ -31,79 +31,79 @@ fn an_unchanged_refresh_is_not_logged() {
     let conn = connect(&mut world, 1);
     put(&mut world, conn, "service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#);
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
-    world.machine.lead(world.now);
-    world.logged.clear();
+    world.machine.on_become_leader(world.now);
+    world.logged_commands.clear();
     world.now.0 += 9 * SECOND;
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
-    assert!(world.logged.is_empty(), "{:?}", world.logged);
-    let node = world.machine.catalog(&[STATE]).server_timer("node-1").unwrap();
-    let mut touched = std::mem::take(&mut world.touched);
-    touched.retain(|(_, timer)| *timer != node);
-    let [(realm, timer)] = touched[..] else { panic!("the leader hears of it once: {touched:?}") };
-    assert!(world.machine.touch(realm, timer, world.now));
+    assert!(world.logged_commands.is_empty(), "{:?}", world.logged_commands);
+    let server_timer = world.machine.catalog_view(&[QUERY_STATE]).server_timer("node-1").unwrap();
+    let mut keep_alives = std::mem::take(&mut world.keep_alives);
+    keep_alives.retain(|(_, timer)| *timer != server_timer);
+    let [(realm, timer)] = keep_alives[..] else { panic!("the leader hears of it once: {keep_alives:?}") };
+    assert!(world.machine.keep_alive(realm, timer, world.now));
     // The leader's timer had already expired. The acknowledged update must still take effect.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
-    world.say(EdgeOut::Gone(vec![(RealmId::Catalog as u8, timer)]));
-    world.settle();
-    assert_eq!(world.logged.len(), 1, "{:?}", world.logged);
+    world.send_to_edge(EdgeOut::Expired(vec![(RealmId::Catalog as u8, timer)]));
+    world.run_until_idle();
+    assert_eq!(world.logged_commands.len(), 1, "{:?}", world.logged_commands);
     put(&mut world, conn, "check/warn/service:web", "");
-    assert_eq!(world.logged.len(), 2, "another status is written");
+    assert_eq!(world.logged_commands.len(), 2, "another status is written");
     assert_eq!(get(&mut world, conn, "checks").1["service:web"]["Status"], "warning");
 }
 
 /// The member status that clients see for `node-1`.
-fn member(world: &mut World, conn: quorate_base::ConnId) -> Value {
-    let all = get(world, conn, "members").1;
-    all.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"].clone()
+fn member_status(world: &mut World, conn: quorate_base::ConnId) -> Value {
+    let rows = get(world, conn, "members").1;
+    rows.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"].clone()
 }
 
 #[test]
 fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
-    for (told, ending, ended) in [(true, 2, 3), (false, 1, 4)] {
+    for (is_graceful, status_before, status_after) in [(true, 2, 3), (false, 1, 4)] {
         let mut world = world();
         let conn = connect(&mut world, 1);
-        if told {
+        if is_graceful {
             put(&mut world, conn, "leave?token=admin", "");
         }
         world.now.0 += SECOND;
-        heard(&mut world, conn);
-        assert_eq!(member(&mut world, conn), ending);
+        receive(&mut world, conn);
+        assert_eq!(member_status(&mut world, conn), status_before);
         // Query another server after the first has stopped.
         let members =
-            [1, 2].map(|id| Member { node: NodeId(id), votes: true, address: "127.0.0.1:7400".into() });
-        let standing = Standing {
+            [1, 2].map(|id| Member { node: NodeId(id), is_voter: true, address: "127.0.0.1:7400".into() });
+        let cluster_view = ClusterView {
             level: quorate_doors::consul::LEVEL,
-            me: NodeId(2),
+            node_id: NodeId(2),
             leader: Some(NodeId(2)),
             members: members.into(),
-            ..Standing::default()
+            ..ClusterView::default()
         };
-        world.say(EdgeOut::Standing(standing.into()));
-        ask(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"node-1","ServiceID":"consul"}"#);
-        assert_eq!(member(&mut world, conn), ended);
+        world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
+        call(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"node-1","ServiceID":"consul"}"#);
+        assert_eq!(member_status(&mut world, conn), status_after);
     }
 }
 
 #[test]
 fn equal_names_on_two_hosts_are_two_services() {
     let mut world = world();
-    let here = connect(&mut world, 1);
-    world.from = "10.0.0.7:1".parse().unwrap();
-    let there = connect(&mut world, 2);
-    for (conn, port) in [(here, 1), (there, 2)] {
+    let local_conn = connect(&mut world, 1);
+    world.client_address = "10.0.0.7:1".parse().unwrap();
+    let remote_conn = connect(&mut world, 2);
+    for (conn, port) in [(local_conn, 1), (remote_conn, 2)] {
         let web = format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
         put(&mut world, conn, "service/register", &web);
     }
-    let (_, body, _) = ask(&mut world, here, "GET /v1/catalog/service/web", "");
-    let all: Value = serde_json::from_str(&body).unwrap();
-    assert_eq!((&all[0]["Node"], &all[1]["Node"]), (&"ip-10-0-0-7".into(), &"node-1".into()));
-    assert_eq!(all[0]["Address"], "10.0.0.7");
-    put(&mut world, there, "service/deregister/web", "");
-    assert_eq!(get(&mut world, here, "services").1["web"]["Port"], 1);
-    assert_eq!(get(&mut world, there, "services").1, serde_json::json!({}));
-    assert_eq!(get(&mut world, there, "self").1["Config"]["NodeName"], "ip-10-0-0-7");
-    assert_eq!(get(&mut world, here, "checks?node=ip-10-0-0-7").1, serde_json::json!({}));
-    assert_eq!(ask(&mut world, here, "PUT /v1/agent/check/pass/service:web?node=nobody", "").0, 404);
+    let (_, body, _) = call(&mut world, local_conn, "GET /v1/catalog/service/web", "");
+    let rows: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!((&rows[0]["Node"], &rows[1]["Node"]), (&"ip-10-0-0-7".into(), &"node-1".into()));
+    assert_eq!(rows[0]["Address"], "10.0.0.7");
+    put(&mut world, remote_conn, "service/deregister/web", "");
+    assert_eq!(get(&mut world, local_conn, "services").1["web"]["Port"], 1);
+    assert_eq!(get(&mut world, remote_conn, "services").1, serde_json::json!({}));
+    assert_eq!(get(&mut world, remote_conn, "self").1["Config"]["NodeName"], "ip-10-0-0-7");
+    assert_eq!(get(&mut world, local_conn, "checks?node=ip-10-0-0-7").1, serde_json::json!({}));
+    assert_eq!(call(&mut world, local_conn, "PUT /v1/agent/check/pass/service:web?node=nobody", "").0, 404);
 }
 
 #[test]
@@ -116,8 +116,8 @@ fn local_health_is_the_worst_status() {
     put(&mut world, conn, "service/register", &web("w1", "passing"));
     put(&mut world, conn, "service/register", &web("w2", "warning"));
     assert_eq!(get(&mut world, conn, "health/service/id/w1?format=text"), (200, "passing".into()));
-    let (status, all) = get(&mut world, conn, "health/service/name/web");
-    assert_eq!((status, all.as_array().unwrap().len()), (429, 2));
+    let (status, rows) = get(&mut world, conn, "health/service/name/web");
+    assert_eq!((status, rows.as_array().unwrap().len()), (429, 2));
     put(&mut world, conn, "service/maintenance/w1?enable=true&reason=new+disk", "");
     assert_eq!(get(&mut world, conn, "health/service/name/web?format=text"), (503, "maintenance".into()));
     assert_eq!(get(&mut world, conn, "checks").1["_service_maintenance:w1"]["Notes"], "new disk");
@@ -134,18 +134,18 @@ fn a_blocking_service_query_returns_when_the_service_changes() {
     put(&mut world, writer, "service/register", r#"{"Name":"web","Port":1}"#);
     let (_, web) = get(&mut world, reader, "service/web");
     let hash = web["ContentHash"].as_str().unwrap();
-    world.bytes(reader, format!("GET /v1/agent/service/web?hash={hash} HTTP/1.1\r\n\r\n").as_bytes());
+    world.send_bytes(reader, format!("GET /v1/agent/service/web?hash={hash} HTTP/1.1\r\n\r\n").as_bytes());
     put(&mut world, writer, "service/register", r#"{"Name":"other"}"#);
-    assert_eq!(heard(&mut world, reader), "");
+    assert_eq!(receive(&mut world, reader), "");
     put(&mut world, writer, "service/register", r#"{"Name":"web","Port":2}"#);
-    assert!(heard(&mut world, reader).contains(r#""Port":2"#));
+    assert!(receive(&mut world, reader).contains(r#""Port":2"#));
 }
 
 #[test]
-fn an_invalid_check_is_refused_with_the_reason() {
+fn invalid_check_is_rejected_with_reason() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    for (body, status, why) in [
+    for (body, status, error) in [
         (r#"{"Name":"c"}"#, 400, "Invalid check: TTL must be > 0 for TTL checks"),
         (r#"{"TTL":"1s"}"#, 400, "Missing check name"),
         (r#"{"Name":"c","TTL":"1s","ServiceID":"no"}"#, 404, "ServiceID \"no\" does not exist"),
@@ -157,11 +157,11 @@ fn an_invalid_check_is_refused_with_the_reason() {
         ),
         (r#"{"Name":"c","OSService":"x","Interval":"1s"}"#, 500, "checks of OS services are not"),
     ] {
-        let (found, text, _) = ask(&mut world, conn, "PUT /v1/agent/check/register", body);
-        assert!(found == status && text.starts_with(why), "{body}: {found} {text}");
+        let (actual, text, _) = call(&mut world, conn, "PUT /v1/agent/check/register", body);
+        assert!(actual == status && text.starts_with(error), "{body}: {actual} {text}");
     }
     put(&mut world, conn, "check/register", r#"{"Name":"c","TCP":"a:1","Interval":"1s"}"#);
-    let (status, text, _) = ask(&mut world, conn, "PUT /v1/agent/check/pass/c", "");
+    let (status, text, _) = call(&mut world, conn, "PUT /v1/agent/check/pass/c", "");
     assert_eq!((status, &text[..]), (500, "CheckID \"c\" does not have associated TTL"));
 }
 
@@ -169,16 +169,16 @@ fn an_invalid_check_is_refused_with_the_reason() {
 fn the_log_is_streamed_as_it_is_written() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let line = |level, text: &str| lines::put(Line { level, at: "now".into(), text: text.into() });
+    let line = |level, text: &str| recent_log::push(LogLine { level, time: "now".into(), text: text.into() });
     line(Level::WARN, "a house burns");
-    world.bytes(conn, b"GET /v1/agent/monitor?loglevel=warn HTTP/1.1\r\n\r\n");
-    assert!(heard(&mut world, conn).ends_with("Transfer-Encoding: chunked\r\n\r\n"));
+    world.send_bytes(conn, b"GET /v1/agent/monitor?loglevel=warn HTTP/1.1\r\n\r\n");
+    assert!(receive(&mut world, conn).ends_with("Transfer-Encoding: chunked\r\n\r\n"));
     line(Level::INFO, "a bird sings");
     line(Level::WARN, "a tree falls");
     world.now.0 += SECOND;
-    let told = heard(&mut world, conn);
-    assert!(told.contains("now [WARN]  agent: a tree falls\n"), "{told}");
-    assert!(!told.contains("bird") && !told.contains("burns"), "{told}");
+    let output = receive(&mut world, conn);
+    assert!(output.contains("now [WARN]  agent: a tree falls\n"), "{output}");
+    assert!(!output.contains("bird") && !output.contains("burns"), "{output}");
     let other = connect(&mut world, 2);
     assert_eq!(get(&mut world, other, "monitor?loglevel=loud").0, 400);
 }
@@ -187,13 +187,16 @@ fn the_log_is_streamed_as_it_is_written() {
 fn metrics_are_streamed_periodically() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    world.bytes(conn, b"GET /v1/agent/metrics/stream HTTP/1.1\r\n\r\n");
-    let begin = heard(&mut world, conn);
-    assert!(begin.contains("Transfer-Encoding: chunked\r\n") && begin.contains("consul.raft.applied_index"));
+    world.send_bytes(conn, b"GET /v1/agent/metrics/stream HTTP/1.1\r\n\r\n");
+    let first_chunk = receive(&mut world, conn);
+    assert!(
+        first_chunk.contains("Transfer-Encoding: chunked\r\n")
+            && first_chunk.contains("consul.raft.applied_index")
+    );
     world.now.0 += 9 * SECOND;
-    assert_eq!(heard(&mut world, conn), "");
+    assert_eq!(receive(&mut world, conn), "");
     world.now.0 += SECOND;
-    let next = heard(&mut world, conn);
+    let next = receive(&mut world, conn);
     let (length, body) = next.split_once("\r\n").unwrap();
     assert_eq!(usize::from_str_radix(length, 16).unwrap() + 2, body.len());
     assert!(serde_json::from_str::<Value>(body).unwrap()["Gauges"].is_array());
@@ -205,15 +208,16 @@ fn metrics_are_streamed_periodically() {
 fn an_unresponsive_node_can_be_removed() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let dead = r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
-    for (status, left) in [("passing", true), ("critical", false)] {
-        ask(&mut world, conn, "PUT /v1/catalog/register", &dead.replace("passing", status));
+    let registration =
+        r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
+    for (status, remains) in [("passing", true), ("critical", false)] {
+        call(&mut world, conn, "PUT /v1/catalog/register", &registration.replace("passing", status));
         put(&mut world, conn, "force-leave/n", "");
-        let (_, nodes, _) = ask(&mut world, conn, "GET /v1/catalog/nodes", "");
-        assert_eq!(nodes.contains("10.0.0.8"), left, "{status}");
+        let (_, nodes, _) = call(&mut world, conn, "GET /v1/catalog/nodes", "");
+        assert_eq!(nodes.contains("10.0.0.8"), remains, "{status}");
     }
     put(&mut world, conn, "join/127.0.0.1:1", "");
-    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/join/10.0.0.8", "").0, 500);
+    assert_eq!(call(&mut world, conn, "PUT /v1/agent/join/10.0.0.8", "").0, 500);
     assert_eq!(get(&mut world, conn, "metrics").1["Samples"], serde_json::json!([]));
 }
 
@@ -237,7 +241,7 @@ fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
             "health/service/web",
             "health/checks/web",
         ] {
-            let (_, body, _) = ask(&mut world, conn, &format!("GET /v1/{path}"), "");
+            let (_, body, _) = call(&mut world, conn, &format!("GET /v1/{path}"), "");
             assert!(body.contains("web") && !body.contains("secret"), "{path}: {body}");
         }
     }

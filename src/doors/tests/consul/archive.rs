@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
-use quorate_doors::consul::archive::{Importer, Reader};
-use quorate_realms::catalog::STATE;
-use quorate_realms::catalog::tables::Place;
-use quorate_realms::{Applied, Effects, Stamp};
+use quorate_doors::consul::archive::{ArchiveReader, Importer};
+use quorate_realms::catalog::QUERY_STATE;
+use quorate_realms::catalog::tables::TableId;
+use quorate_realms::{ApplyContext, ApplyResult, Effects};
 use quorate_state::Command;
 use quorate_wire::msgpack::Value;
 use quorate_wire::tar;
@@ -20,96 +20,99 @@ fn run(world: &mut World) {
 }
 
 fn save(world: &mut World, conn: ConnId) -> Vec<u8> {
-    world.bytes(conn, b"GET /v1/snapshot HTTP/1.0\r\n\r\n");
+    world.send_bytes(conn, b"GET /v1/snapshot HTTP/1.0\r\n\r\n");
     run(world);
     let response = world.take_bytes(conn);
-    let at = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head") + 4;
-    response[at..].to_vec()
+    let body_start = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head") + 4;
+    response[body_start..].to_vec()
 }
 
 fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64) {
     let head = format!("PUT /v1/snapshot HTTP/1.1\r\nContent-Length: {}\r\n\r\n", archive.len());
-    world.bytes(conn, head.as_bytes());
+    world.send_bytes(conn, head.as_bytes());
     for part in archive.chunks(1_000) {
-        world.bytes(conn, part);
+        world.send_bytes(conn, part);
         run(world);
     }
-    parse(&heard(world, conn))
+    parse(&receive(world, conn))
 }
 
 #[test]
 fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     let mut old = world();
     let conn = connect(&mut old, 1);
-    let session = ask(&mut old, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
-    ask(&mut old, conn, "PUT /v1/kv/a/1?flags=3", "one");
-    ask(&mut old, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
+    let session = call(&mut old, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
+    call(&mut old, conn, "PUT /v1/kv/a/1?flags=3", "one");
+    call(&mut old, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
     let web = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},"Service":{"Service":"web","Port":80},
         "Check":{"CheckID":"c","ServiceID":"web","Status":"passing","Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
-    assert_eq!(ask(&mut old, conn, "PUT /v1/catalog/register", web).1, "true");
-    ask(&mut old, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
-    let shown = [
+    assert_eq!(call(&mut old, conn, "PUT /v1/catalog/register", web).1, "true");
+    call(&mut old, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
+    let paths = [
         "/v1/kv/?recurse",
         "/v1/health/service/web",
         "/v1/query",
         "/v1/session/list",
         "/v1/coordinate/nodes",
     ];
-    let before = shown.map(|path| ask(&mut old, conn, &format!("GET {path}"), "").1);
+    let before = paths.map(|path| call(&mut old, conn, &format!("GET {path}"), "").1);
     let archive = save(&mut old, conn);
 
     let mut new = world();
     let [conn, waiter] = [1, 2].map(|slot| connect(&mut new, slot));
-    ask(&mut new, conn, "PUT /v1/kv/gone", "");
-    let index = ask(&mut new, conn, "GET /v1/kv/gone", "").2;
-    new.bytes(waiter, format!("GET /v1/kv/gone?index={index} HTTP/1.1\r\n\r\n").as_bytes());
-    let (status, said, _) = restore(&mut new, conn, &archive);
-    assert_eq!((status, &said[..]), (200, ""));
-    assert_eq!(parse(&heard(&mut new, waiter)).0, 404, "the restore wakes the blocking query");
-    assert_eq!(shown.map(|path| ask(&mut new, conn, &format!("GET {path}"), "").1), before);
-    assert_eq!(ask(&mut new, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
-    let (_, _, now) = ask(&mut new, conn, "GET /v1/catalog/nodes", "");
+    call(&mut new, conn, "PUT /v1/kv/gone", "");
+    let index = call(&mut new, conn, "GET /v1/kv/gone", "").2;
+    new.send_bytes(waiter, format!("GET /v1/kv/gone?index={index} HTTP/1.1\r\n\r\n").as_bytes());
+    let (status, response, _) = restore(&mut new, conn, &archive);
+    assert_eq!((status, &response[..]), (200, ""));
+    assert_eq!(parse(&receive(&mut new, waiter)).0, 404, "the restore wakes the blocking query");
+    assert_eq!(paths.map(|path| call(&mut new, conn, &format!("GET {path}"), "").1), before);
+    assert_eq!(call(&mut new, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
+    let (_, _, new_index) = call(&mut new, conn, "GET /v1/catalog/nodes", "");
     let conn = connect(&mut old, 2);
-    assert!(now > ask(&mut old, conn, "GET /v1/kv/?recurse", "").2, "indexes go on above the old ones");
+    assert!(
+        new_index > call(&mut old, conn, "GET /v1/kv/?recurse", "").2,
+        "indexes go on above the old ones"
+    );
 }
 
 #[test]
 fn the_name_of_a_former_server_can_be_reused() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let node = |id: u8, more: &str| {
+    let node = |id: u8, extra_fields: &str| {
         format!(
-            r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"00000000-0000-0000-0000-00000000000{id}"{more}}}"#
+            r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"00000000-0000-0000-0000-00000000000{id}"{extra_fields}}}"#
         )
     };
     let server = r#","Service":{"Service":"consul"},"Check":{"CheckID":"serfHealth","Status":"passing"}"#;
-    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &node(1, server)).1, "true");
-    let (_, why, _) = ask(&mut world, conn, "PUT /v1/catalog/register", &node(2, ""));
-    assert!(why.contains("is reserved by node"), "{why}");
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node(1, server)).1, "true");
+    let (_, error, _) = call(&mut world, conn, "PUT /v1/catalog/register", &node(2, ""));
+    assert!(error.contains("is reserved by node"), "{error}");
     let archive = save(&mut world, conn);
 
     let mut world = super::world();
     let conn = connect(&mut world, 1);
     assert_eq!(restore(&mut world, conn, &archive).0, 200);
-    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &node(2, "")).1, "true");
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node(2, "")).1, "true");
 }
 
 #[test]
 fn a_broken_archive_changes_nothing() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    ask(&mut world, conn, "PUT /v1/kv/a", "x");
+    call(&mut world, conn, "PUT /v1/kv/a", "x");
     let archive = save(&mut world, conn);
     let conn = connect(&mut world, 2);
     let mut broken = archive.clone();
     broken.truncate(archive.len() - 9);
-    let (status, said, _) = restore(&mut world, conn, &broken);
-    assert!(status == 500 && said.contains("failed"), "{said}");
+    let (status, response, _) = restore(&mut world, conn, &broken);
+    assert!(status == 500 && response.contains("failed"), "{response}");
     let conn = connect(&mut world, 3);
-    let (status, said, _) = restore(&mut world, conn, b"no archive at all");
-    assert!(status == 500 && said.starts_with("failed to decompress snapshot"), "{said}");
+    let (status, response, _) = restore(&mut world, conn, b"no archive at all");
+    assert!(status == 500 && response.starts_with("failed to decompress snapshot"), "{response}");
     let conn = connect(&mut world, 4);
-    assert_eq!(ask(&mut world, conn, "GET /v1/kv/a?raw", "").1, "x");
+    assert_eq!(call(&mut world, conn, "GET /v1/kv/a?raw", "").1, "x");
 }
 
 /// Regression: a string in place of a registration crashed the node.
@@ -118,9 +121,9 @@ fn malformed_snapshot_records_are_skipped() {
     let mut importer = Importer::new("dc1", vec!["node-1".into()], false, true);
     for bytes in [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"] {
         let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
-        (0..=u8::MAX).for_each(|kind| importer.take(kind, &value));
+        (0..=u8::MAX).for_each(|kind| importer.import_record(kind, &value));
     }
-    assert_eq!(importer.left_out["registrations"], 7);
+    assert_eq!(importer.skipped["registrations"], 7);
 }
 
 /// Regression: a long record was parsed from its start whenever a part arrived.
@@ -128,15 +131,15 @@ fn malformed_snapshot_records_are_skipped() {
 fn a_long_record_is_parsed_in_linear_time() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
     let mut text = Vec::new();
-    tar::put_head(&mut text, "state.bin", state.len() as u64);
+    tar::put_header(&mut text, "state.bin", state.len() as u64);
     text.extend_from_slice(&state);
-    let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
-    packer.write_all(&text).unwrap();
-    let archive = packer.finish().unwrap();
-    let (mut reader, began) =
-        (Reader::new(Importer::new("dc1", vec![], false, true)), std::time::Instant::now());
-    archive.chunks(1000).for_each(|part| reader.take(part).unwrap());
-    assert!(reader.check().is_err() && began.elapsed().as_secs() < 5, "it took {:?}", began.elapsed());
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+    encoder.write_all(&text).unwrap();
+    let archive = encoder.finish().unwrap();
+    let (mut reader, start) =
+        (ArchiveReader::new(Importer::new("dc1", vec![], false, true)), std::time::Instant::now());
+    archive.chunks(1000).for_each(|part| reader.feed(part).unwrap());
+    assert!(reader.verify().is_err() && start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
 
 /// Staged records occupy every server's catalog until the upload ends.
@@ -147,56 +150,57 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     let mut rng = quorate_base::Rng::new(1);
     for key in 0..60 {
         let value: String = (0..10_000).map(|_| rng.between(40, 100) as u8 as char).collect();
-        ask(&mut world, conn, &format!("PUT /v1/kv/{key}"), &value);
+        call(&mut world, conn, &format!("PUT /v1/kv/{key}"), &value);
     }
     let archive = save(&mut world, conn);
-    let staged = |world: &World| world.machine.catalog(&[STATE]).table(Place::Staged).len();
-    let begin = |world: &mut World| {
+    let staged_count =
+        |world: &World| world.machine.catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
+    let start_upload = |world: &mut World| {
         let conn = connect(world, 2);
-        world.bytes(
+        world.send_bytes(
             conn,
             format!("PUT /v1/snapshot HTTP/1.1\r\nContent-Length: {}\r\n\r\n", archive.len()).as_bytes(),
         );
         conn
     };
     // A slow upload succeeds if it makes progress.
-    let conn = begin(&mut world);
+    let conn = start_upload(&mut world);
     for part in archive.chunks(70 << 10) {
-        world.bytes(conn, part);
+        world.send_bytes(conn, part);
         run(&mut world);
         world.now.0 += 25 * SECOND;
         run(&mut world);
     }
-    assert_eq!(parse(&heard(&mut world, conn)).0, 200);
-    world.end(conn);
+    assert_eq!(parse(&receive(&mut world, conn)).0, 200);
+    world.disconnect(conn);
 
-    let conn = begin(&mut world);
-    world.bytes(conn, &archive[..300 << 10]);
+    let conn = start_upload(&mut world);
+    world.send_bytes(conn, &archive[..300 << 10]);
     run(&mut world);
-    assert!(staged(&world) > 0);
+    assert!(staged_count(&world) > 0);
     for byte in &archive[300 << 10..][..5] {
         world.now.0 += 15 * SECOND;
-        world.bytes(conn, &[*byte]);
+        world.send_bytes(conn, &[*byte]);
         run(&mut world);
     }
-    assert_eq!(parse(&heard(&mut world, conn)).0, 408);
-    assert!(world.net.closed.contains(&conn) && staged(&world) == 0);
-    world.end(conn);
+    assert_eq!(parse(&receive(&mut world, conn)).0, 408);
+    assert!(world.net.closed.contains(&conn) && staged_count(&world) == 0);
+    world.disconnect(conn);
 
-    let conn = begin(&mut world);
-    world.bytes(conn, &archive[..300 << 10]);
+    let conn = start_upload(&mut world);
+    world.send_bytes(conn, &archive[..300 << 10]);
     run(&mut world);
-    assert!(staged(&world) > 0);
-    world.end(conn);
+    assert!(staged_count(&world) > 0);
+    world.disconnect(conn);
     run(&mut world);
-    assert_eq!(staged(&world), 0, "its client is gone");
+    assert_eq!(staged_count(&world), 0, "its client is gone");
 }
 
 #[test]
 fn changes_and_deletions_are_returned_in_order() {
     let mut world = world();
     let [conn, waiter] = [1, 2].map(|slot| connect(&mut world, slot));
-    let mut run = |request: &str| ask(&mut world, conn, request, "");
+    let mut run = |request: &str| call(&mut world, conn, request, "");
     for key in ["b/1", "a/1", "a/2", "a/x/1"] {
         run(&format!("PUT /v1/kv/{key}"));
     }
@@ -210,42 +214,45 @@ fn changes_and_deletions_are_returned_in_order() {
     ] {
         run(request);
     }
-    let since = |body: &str| -> Vec<String> {
-        let all: Vec<serde_json::Value> = serde_json::from_str(body).unwrap();
-        let name = |one: &serde_json::Value| {
-            let sign = if one["Recurse"] == true {
+    let changed_keys = |body: &str| -> Vec<String> {
+        let rows: Vec<serde_json::Value> = serde_json::from_str(body).unwrap();
+        let name = |row: &serde_json::Value| {
+            let sign = if row["Recurse"] == true {
                 "--"
-            } else if one["Deleted"] == true {
+            } else if row["Deleted"] == true {
                 "-"
             } else {
                 ""
             };
-            format!("{sign}{}", one["Key"].as_str().unwrap())
+            format!("{sign}{}", row["Key"].as_str().unwrap())
         };
-        all.iter().map(name).collect()
+        rows.iter().map(name).collect()
     };
-    let (_, body, now) = run(&format!("GET /v1/kv/a/?recurse&since={index}"));
-    assert_eq!(since(&body), ["-a/1", "a/3", "--a/x/", "a/2"]);
-    assert_eq!(since(&run("GET /v1/kv/?recurse&since=0").1).len(), 6);
-    assert_eq!(run(&format!("GET /v1/kv/a/?recurse&since={now}")).1, "[]");
+    let (_, body, new_index) = run(&format!("GET /v1/kv/a/?recurse&since={index}"));
+    assert_eq!(changed_keys(&body), ["-a/1", "a/3", "--a/x/", "a/2"]);
+    assert_eq!(changed_keys(&run("GET /v1/kv/?recurse&since=0").1).len(), 6);
+    assert_eq!(run(&format!("GET /v1/kv/a/?recurse&since={new_index}")).1, "[]");
     assert_eq!(run("GET /v1/kv/a/?recurse&since=1&limit=2").0, 400);
-    world.bytes(waiter, format!("GET /v1/kv/a/?recurse&since={now}&index={now} HTTP/1.1\r\n\r\n").as_bytes());
-    ask(&mut world, conn, "PUT /v1/kv/b/3", "");
-    assert_eq!(heard(&mut world, waiter), "");
-    ask(&mut world, conn, "DELETE /v1/kv/?recurse", "");
-    assert_eq!(since(&parse(&heard(&mut world, waiter)).1), ["--"]);
+    world.send_bytes(
+        waiter,
+        format!("GET /v1/kv/a/?recurse&since={new_index}&index={new_index} HTTP/1.1\r\n\r\n").as_bytes(),
+    );
+    call(&mut world, conn, "PUT /v1/kv/b/3", "");
+    assert_eq!(receive(&mut world, waiter), "");
+    call(&mut world, conn, "DELETE /v1/kv/?recurse", "");
+    assert_eq!(changed_keys(&parse(&receive(&mut world, waiter)).1), ["--"]);
     for n in 0..4_100 {
-        ask(&mut world, conn, &format!("PUT /v1/kv/{n}"), "");
-        ask(&mut world, conn, &format!("DELETE /v1/kv/{n}"), "");
+        call(&mut world, conn, &format!("PUT /v1/kv/{n}"), "");
+        call(&mut world, conn, &format!("DELETE /v1/kv/{n}"), "");
     }
-    assert_eq!(ask(&mut world, conn, &format!("GET /v1/kv/a/?recurse&since={now}"), "").0, 410);
+    assert_eq!(call(&mut world, conn, &format!("GET /v1/kv/a/?recurse&since={new_index}"), "").0, 410);
 }
 
 #[test]
 fn key_lists_are_paginated() {
     let mut world = world();
     let conn = connect(&mut world, 1);
-    let mut run = |request: &str| ask(&mut world, conn, request, "").1;
+    let mut run = |request: &str| call(&mut world, conn, request, "").1;
     for key in ["a/1", "a/2", "b", "c/1", "c/2", "d"] {
         run(&format!("PUT /v1/kv/{key}"));
     }
@@ -258,12 +265,12 @@ fn key_lists_are_paginated() {
 }
 
 /// Applies the commands that the leader issues for expired timers.
-fn lead(world: &mut World) {
-    let (mut commands, mut effects) = (Vec::new(), Effects::of(false));
-    world.machine.due(world.now, 100, &mut commands);
-    let stamp = Stamp { ticks: world.now, ..Stamp::default() };
-    for command in Command::all(&commands) {
-        while world.machine.apply(&stamp, &command, false, &mut effects) == Ok(Applied::Again) {}
+fn apply_timers(world: &mut World) {
+    let (mut commands, mut effects) = (Vec::new(), Effects::new(false));
+    world.machine.poll_due_commands(world.now, 100, &mut commands);
+    let ctx = ApplyContext { ticks: world.now, ..ApplyContext::default() };
+    for command in Command::decode_all(&commands) {
+        while world.machine.apply(&ctx, &command, false, &mut effects) == Ok(ApplyResult::Pending) {}
     }
 }
 
@@ -274,14 +281,14 @@ fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     for request in
         ["PUT /v1/kv/a?ttl=10s", "PUT /v1/kv/b?ttl=10s", "PUT /v1/kv/c?ttl=10s", "PUT /v1/kv/c?cas=1&ttl=1s"]
     {
-        ask(&mut world, conn, request, "x");
+        call(&mut world, conn, request, "x");
     }
-    assert_eq!(ask(&mut world, conn, "PUT /v1/kv/a?ttl=soon", "").0, 400);
-    ask(&mut world, conn, "PUT /v1/kv/b", "x");
-    let keys = |world: &mut World| ask(world, conn, "GET /v1/kv/?keys", "").1;
-    for (seconds, left) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
+    assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?ttl=soon", "").0, 400);
+    call(&mut world, conn, "PUT /v1/kv/b", "x");
+    let keys = |world: &mut World| call(world, conn, "GET /v1/kv/?keys", "").1;
+    for (seconds, remaining) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
         world.now.0 += seconds * SECOND;
-        lead(&mut world);
-        assert_eq!(keys(&mut world), left, "after {seconds} more");
+        apply_timers(&mut world);
+        assert_eq!(keys(&mut world), remaining, "after {seconds} more");
     }
 }

@@ -1,11 +1,11 @@
-//! Small requests that ask for large commands, keys or responses.
+//! Tests of small requests that would expand into large commands, keys or responses.
 
 use quorate_doors::consul::Config;
-use quorate_doors::consul::rights::Guard;
+use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
 use serde_json::{Value, json};
 
-use super::lists::{fill, run, unchunked};
+use super::lists::{put_keys, run_turns, split_response};
 use super::*;
 
 #[test]
@@ -14,9 +14,9 @@ fn a_registration_that_expands_beyond_a_command_is_rejected() {
     let conn = connect(&mut world, 1);
     let checks = vec![json!({"Name": "c"}); 600];
     let body = json!({"Node": "n".repeat(4000), "Address": "10.0.0.1", "Checks": checks});
-    world.logged.clear();
-    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 413);
-    assert!(world.logged.is_empty());
+    world.logged_commands.clear();
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 413);
+    assert!(world.logged_commands.is_empty());
 }
 
 #[test]
@@ -24,40 +24,40 @@ fn a_query_name_that_no_table_can_hold_is_rejected() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let body = json!({"Name": "q".repeat(33_000), "Service": {"Service": "web"}});
-    assert_ne!(ask(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
-    assert_eq!(ask(&mut world, conn, "GET /v1/query", "").1, "[]");
+    assert_ne!(call(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
+    assert_eq!(call(&mut world, conn, "GET /v1/query", "").1, "[]");
 }
 
-/// Every member copies a session's record for each renewal.
+/// Sessions must be small, because every member copies a session's record for each renewal.
 #[test]
 fn a_huge_session_is_rejected() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let body = json!({"Name": "s".repeat(100_000)});
-    assert_eq!(ask(&mut world, conn, "PUT /v1/session/create", &body.to_string()).0, 413);
+    assert_eq!(call(&mut world, conn, "PUT /v1/session/create", &body.to_string()).0, 413);
 }
 
 #[test]
 fn a_read_only_transaction_is_built_as_the_client_reads() {
     let mut world = world();
-    fill(&mut world, 1000);
+    put_keys(&mut world, 1000);
     let conn = connect(&mut world, 1);
     let mut ops = vec![json!({"KV": {"Verb": "get-tree", "Key": "k/"}}); 5];
     ops.insert(2, json!({"KV": {"Verb": "get", "Key": "k/00007"}}));
     let body = json!(ops).to_string();
-    world.net.stuck.push(conn);
-    world.bytes(
+    world.net.stalled.push(conn);
+    world.send_bytes(
         conn,
         format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
     );
-    run(&mut world);
-    assert!(world.net.sending[&conn].len() < 256 << 10);
-    world.net.stuck.clear();
+    run_turns(&mut world);
+    assert!(world.net.pending_sends[&conn].len() < 256 << 10);
+    world.net.stalled.clear();
     for _ in 0..20 {
         world.now.0 += 1000;
-        run(&mut world);
+        run_turns(&mut world);
     }
-    let response: Value = serde_json::from_slice(&unchunked(&world.take_bytes(conn)).1).unwrap();
+    let response: Value = serde_json::from_slice(&split_response(&world.take_bytes(conn)).1).unwrap();
     let keys = response["Results"].as_array().unwrap().iter().map(|row| row["KV"]["Key"].as_str().unwrap());
     let expected = (0..2000).chain([7]).chain(0..3000).map(|n| format!("k/{:05}", n % 1000));
     assert!(keys.eq(expected));
@@ -66,18 +66,18 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
 #[test]
 fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
     let conn = connect(&mut world, 1);
     let sets = Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
-    assert_eq!(ask(&mut world, conn, "PUT /v1/txn?token=root", &sets.to_string()).0, 200);
+    assert_eq!(call(&mut world, conn, "PUT /v1/txn?token=root", &sets.to_string()).0, 200);
     let read = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
     let body = json!(vec![&read; 128]).to_string();
-    world.bytes(
+    world.send_bytes(
         conn,
         format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
     );
-    run(&mut world);
-    let (head, _) = unchunked(&world.take_bytes(conn));
+    run_turns(&mut world);
+    let (head, _) = split_response(&world.take_bytes(conn));
     assert!(head.contains("Content-Length"), "the response took several turns: {head}");
 
     for (name, rules, count) in [
@@ -87,7 +87,7 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
     ] {
         let mut put = |path: &str, body: Value| {
             serde_json::from_str::<Value>(
-                &ask(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1,
+                &call(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1,
             )
             .unwrap()
         };
@@ -102,20 +102,20 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
 #[test]
 fn a_role_with_too_many_identities_is_rejected() {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
     let conn = connect(&mut world, 1);
     let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1001]});
     assert!(
-        ask(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000")
+        call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000")
     );
 }
 
 #[test]
 fn a_denied_write_does_not_enter_the_log() {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
     let conn = connect(&mut world, 1);
-    world.logged.clear();
+    world.logged_commands.clear();
     for (request, body, expected) in [
         ("PUT /v1/txn", r#"[{"KV":{"Verb":"get-tree"}},{"KV":{"Verb":"set","Key":"a"}}]"#, 409),
         ("PUT /v1/kv/a", "value", 403),
@@ -124,13 +124,13 @@ fn a_denied_write_does_not_enter_the_log() {
         ("PUT /v1/agent/service/register", r#"{"Name":"web"}"#, 403),
         ("PUT /v1/session/create", "{}", 403),
     ] {
-        let (status, text, _) = ask(&mut world, conn, request, body);
+        let (status, text, _) = call(&mut world, conn, request, body);
         assert!(status == expected && text.contains("Permission denied"), "{request}: {status} {text}");
-        assert!(world.logged.is_empty(), "{request}");
+        assert!(world.logged_commands.is_empty(), "{request}");
     }
     let unknown = "PUT /v1/session/destroy/11111111-1111-1111-1111-111111111111";
-    assert_eq!(ask(&mut world, conn, unknown, "").1, "true");
-    assert!(world.logged.is_empty());
+    assert_eq!(call(&mut world, conn, unknown, "").1, "true");
+    assert!(world.logged_commands.is_empty());
 }
 
 #[test]
@@ -139,8 +139,8 @@ fn a_template_cannot_repeat_a_long_name() {
     let conn = connect(&mut world, 1);
     let service = json!({"Service": "${name.full}".repeat(1000)});
     let body = json!({"Name": "q", "Template": {"Type": "name_prefix_match"}, "Service": service});
-    assert_eq!(ask(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
-    let text = ask(&mut world, conn, &format!("GET /v1/query/{}/explain", "q".repeat(1000)), "").1;
+    assert_eq!(call(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
+    let text = call(&mut world, conn, &format!("GET /v1/query/{}/explain", "q".repeat(1000)), "").1;
     assert!(text.contains("use a shorter name"), "{} bytes", text.len());
 }
 
@@ -155,12 +155,12 @@ fn a_service_with_oversized_parts_is_rejected() {
         json!({"Name": "web", "Tags": ["a".repeat(100_000)]}),
         json!({"Name": "w".repeat(5000)}),
     ] {
-        let (status, text, _) = ask(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string());
+        let (status, text, _) = call(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string());
         assert!(status / 100 == 4 && text.contains("at most"), "{status} {text}");
     }
 }
 
-/// Each check repeats the tags of its service.
+/// A health row can grow very large, because each check repeats the tags of its service.
 #[test]
 fn a_health_row_is_bounded_and_keeps_its_worst_check() {
     let mut world = world();
@@ -168,9 +168,9 @@ fn a_health_row_is_bounded_and_keeps_its_worst_check() {
     let mut checks = vec![json!({"TTL": "9s", "Status": "passing"}); 100];
     checks.push(json!({"TTL": "9s", "CheckID": "zz"}));
     let body = json!({"Name": "web", "Tags": ["a".repeat(30_000)], "Checks": checks});
-    assert_eq!(ask(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string()).0, 200);
+    assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string()).0, 200);
     for path in ["health/service", "health/checks", "agent/health/service/id"] {
-        let text = ask(&mut world, conn, &format!("GET /v1/{path}/web"), "").1;
+        let text = call(&mut world, conn, &format!("GET /v1/{path}/web"), "").1;
         assert!(text.len() < 1_500_000 && text.contains(r#""CheckID":"zz""#), "{path}: {}", text.len());
     }
 }
@@ -180,29 +180,29 @@ fn filters_that_take_long_are_rejected() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     for filter in ["Node+matches+%60(%3Fi)[[:%5Cp%7BAny%7D]]%60".into(), ["Node==a"; 200].join("+or+")] {
-        assert_eq!(ask(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0, 500);
+        assert_eq!(call(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0, 500);
     }
 }
 
 #[test]
 fn session_ids_depend_on_the_secret_of_the_node() {
-    let [one, other] = [1, 2].map(|byte| {
+    let [first, second] = [1, 2].map(|byte| {
         let mut world =
-            guarded(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
+            world_with(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
         let conn = connect(&mut world, 1);
-        ask(&mut world, conn, "PUT /v1/session/create", "").1
+        call(&mut world, conn, "PUT /v1/session/create", "").1
     });
-    assert_ne!(one, other);
+    assert_ne!(first, second);
 }
 
 #[test]
 fn a_page_does_not_reveal_whether_hidden_keys_exist() {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = guarded(Config { guard: Guard::Deny, secrets, ..config() });
+    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
     let conn = connect(&mut world, 1);
-    assert_eq!(ask(&mut world, conn, "PUT /v1/kv/secret?token=root", "").1, "true");
+    assert_eq!(call(&mut world, conn, "PUT /v1/kv/secret?token=root", "").1, "true");
     let [hit, miss] =
-        ["s", "t"].map(|prefix| ask(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
+        ["s", "t"].map(|prefix| call(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
     assert_eq!(hit, miss);
 }
 
@@ -211,7 +211,7 @@ fn a_node_with_huge_metadata_is_rejected() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let body = json!({"Node": "n", "Address": "10.0.0.1", "NodeMeta": {"a": "b".repeat(100_000)}});
-    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
 }
 
 #[test]
@@ -219,18 +219,18 @@ fn a_body_with_too_many_json_values_is_not_parsed() {
     let mut world = world();
     let conn = connect(&mut world, 1);
     let body = json!({"Node": "n", "Address": "10.0.0.1", "X": vec![json!({"": 0}); 20_000]});
-    assert_eq!(ask(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
 }
 
 #[test]
 fn parked_queries_are_charged_to_the_account() {
     let mut world = world();
-    world.edge.charge_to(quorate_pipeline::account::Account::new(1 << 20, 1).into(), 0);
+    world.edge.set_account(quorate_pipeline::account::MemoryAccount::new(1 << 20, 1).into(), 0);
     for slot in 1..=20 {
         let conn = connect(&mut world, slot);
         let head = format!("GET /v1/kv/{slot}?index=99 HTTP/1.1\r\nContent-Length: 100000\r\n\r\n");
-        world.bytes(conn, (head + &"x".repeat(100_000)).as_bytes());
-        run(&mut world);
+        world.send_bytes(conn, (head + &"x".repeat(100_000)).as_bytes());
+        run_turns(&mut world);
     }
     assert!((12..16).contains(&world.net.closed.len()), "{:?}", world.net.closed);
 }

@@ -1,201 +1,228 @@
-//! Tests that privileges come from tokens, and that no client takes all of a shared pool.
+//! Tests that privileges come from tokens, and that a single client cannot exhaust a shared pool.
 
 use quorate_base::{ConnId, Rng};
 use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::consul::local::{Change, Registry};
-use quorate_doors::consul::rights::Guard;
+use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
 use quorate_doors::consul::{Config, dns};
 use quorate_doors::probe::{Event, Step};
-use quorate_realms::catalog::STATE;
-use quorate_realms::catalog::rights::{ANONYMOUS, By};
+use quorate_realms::catalog::QUERY_STATE;
+use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
 use serde_json::json;
 
-use super::probes::wait;
-use super::{PROBES, config, connect, guarded, heard, parse};
+use super::probes::wait_for_probes;
+use super::{PROBES, config, connect, parse, receive, world_with};
 use crate::world::World;
 
 const TENANT: &str = "11111111-1111-1111-1111-111111111111";
 const REGISTER: &str = "PUT /v1/agent/check/register";
-const SCRIPT: &str = r#"{"Name":"script","Args":["true"],"Interval":"1s"}"#;
-const ADMIN_PORT: &str = r#"{"Name":"admin","HTTP":"http://127.0.0.1:7470/snapshot","Interval":"1s"}"#;
+const SCRIPT_CHECK: &str = r#"{"Name":"script","Args":["true"],"Interval":"1s"}"#;
+const ADMIN_PORT_CHECK: &str = r#"{"Name":"admin","HTTP":"http://127.0.0.1:7470/snapshot","Interval":"1s"}"#;
 
 fn send(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str) {
     let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}", body.len());
-    world.bytes(conn, format!("{head}\r\n\r\n{body}").as_bytes());
+    world.send_bytes(conn, format!("{head}\r\n\r\n{body}").as_bytes());
 }
 
-fn ask(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str) -> (u16, String) {
+fn call(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str) -> (u16, String) {
     send(world, conn, token, request, body);
-    let (status, body, _) = parse(&heard(world, conn));
+    let (status, body, _) = parse(&receive(world, conn));
     (status, body)
 }
 
-/// A server with ACLs, and a connection from loopback. `TENANT` may write all nodes and services.
-fn with_tenant(config: Config) -> (World, ConnId) {
+/// Returns a server with ACLs enabled and a connection from loopback. `TENANT` may write all nodes and services.
+fn world_with_tenant(config: Config) -> (World, ConnId) {
     let secrets = Secrets { management: "root".into(), ..config.secrets.clone() };
-    let mut world = guarded(Config { guard: Guard::Deny, secrets, scripts: true, ..config });
+    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, enable_scripts: true, ..config });
     let conn = connect(&mut world, 1);
     let rules = "node_prefix \"\" { policy = \"write\" }\nservice_prefix \"\" { policy = \"write\" }";
     for (request, body) in [
         ("PUT /v1/acl/policy", json!({ "Name": "tenant", "Rules": rules })),
         ("PUT /v1/acl/token", json!({ "SecretID": TENANT, "Policies": [{ "Name": "tenant" }] })),
     ] {
-        assert_eq!(ask(&mut world, conn, "root", request, &body.to_string()).0, 200);
+        assert_eq!(call(&mut world, conn, "root", request, &body.to_string()).0, 200);
     }
     (world, conn)
 }
 
 #[test]
 fn scripts_and_probes_of_loopback_need_permission_on_the_server() {
-    for (token, may) in
+    for (token, is_allowed) in
         [(TENANT, false), ("root", true), (&format!("{TENANT}\r\nX-Quorate-Admin-Token: admin"), true)]
     {
-        let (mut world, conn) = with_tenant(config());
-        assert_eq!(ask(&mut world, conn, token, REGISTER, ADMIN_PORT).0, 200);
-        assert_eq!(wait(&mut world, conn, 2)[0].reach.is_local, may, "{token}");
-        assert_eq!(ask(&mut world, conn, token, REGISTER, SCRIPT).0 == 200, may, "{token}");
+        let (mut world, conn) = world_with_tenant(config());
+        assert_eq!(call(&mut world, conn, token, REGISTER, ADMIN_PORT_CHECK).0, 200);
+        assert_eq!(wait_for_probes(&mut world, conn, 2)[0].policy.allows_all, is_allowed, "{token}");
+        assert_eq!(call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200, is_allowed, "{token}");
     }
 }
 
 /// Regression: a proxy on the server's host gave its remote clients access to all loopback ports.
 #[test]
 fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
-    for (loopback_checks, token, may) in [(false, "", false), (false, "admin", true), (true, "", true)] {
-        let mut world = guarded(Config { loopback_checks, ..config() });
+    for (loopback_checks, token, is_allowed) in [(false, "", false), (false, "admin", true), (true, "", true)]
+    {
+        let mut world = world_with(Config { loopback_checks, ..config() });
         let conn = connect(&mut world, 1);
-        assert_eq!(ask(&mut world, conn, token, REGISTER, ADMIN_PORT).0, 200);
-        assert_eq!(wait(&mut world, conn, 2)[0].reach.is_local, may, "{loopback_checks} {token}");
+        assert_eq!(call(&mut world, conn, token, REGISTER, ADMIN_PORT_CHECK).0, 200);
+        assert_eq!(
+            wait_for_probes(&mut world, conn, 2)[0].policy.allows_all,
+            is_allowed,
+            "{loopback_checks} {token}"
+        );
     }
 }
 
 /// Regression: a remote client's check called the server's own address, and registered a second check as a local client.
 #[test]
 fn a_request_from_a_health_check_is_not_local() {
-    let hidden = format!("{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT}", ADMIN_PORT.len());
+    let smuggled = format!(
+        "{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT_CHECK}",
+        ADMIN_PORT_CHECK.len()
+    );
     for (body, headers) in [
-        (ADMIN_PORT, json!({ "X-Quorate-Check": [""] })),
-        (&hidden, json!({ "Content-Length": ["0"], "Connection": ["keep-alive"] })),
+        (ADMIN_PORT_CHECK, json!({ "X-Quorate-Check": [""] })),
+        (&smuggled, json!({ "Content-Length": ["0"], "Connection": ["keep-alive"] })),
         (
-            &format!("0\r\n\r\n{hidden}"),
+            &format!("0\r\n\r\n{smuggled}"),
             json!({ "Transfer-Encoding": ["chunked"], "Connection": ["keep-alive"] }),
         ),
     ] {
         let mut world = super::world();
-        let own = connect(&mut world, 1);
-        world.from = "10.0.0.7:1".parse().unwrap();
+        let local = connect(&mut world, 1);
+        world.client_address = "10.0.0.7:1".parse().unwrap();
         let remote = connect(&mut world, 2);
         let check = json!({
             "Name": "first", "HTTP": "http://10.0.0.1:8501/v1/agent/check/register", "Method": "PUT", "Body": body,
             "Header": headers, "Interval": "1s",
         });
-        assert_eq!(ask(&mut world, remote, "", REGISTER, &check.to_string()).0, 200);
-        let Step::Say(request) = wait(&mut world, remote, 2)[0].talk.go_on(Event::Connected) else {
+        assert_eq!(call(&mut world, remote, "", REGISTER, &check.to_string()).0, 200);
+        let Step::Send(request) =
+            wait_for_probes(&mut world, remote, 2)[0].protocol.on_event(Event::Connected)
+        else {
             panic!()
         };
-        world.bytes(own, &request);
-        assert!(wait(&mut world, remote, 2).iter().all(|probe| !probe.reach.is_local), "{headers}");
+        world.send_bytes(local, &request);
+        assert!(
+            wait_for_probes(&mut world, remote, 2).iter().all(|probe| !probe.policy.allows_all),
+            "{headers}"
+        );
     }
 }
 
 #[test]
 fn without_acls_scripts_and_leave_need_the_admin_token() {
-    let mut world = guarded(Config { scripts: true, ..config() });
+    let mut world = world_with(Config { enable_scripts: true, ..config() });
     let conn = connect(&mut world, 1);
-    for (token, may) in [("", false), ("wrong", false), ("admin", true)] {
-        assert_eq!(ask(&mut world, conn, token, REGISTER, SCRIPT).0 == 200, may, "{token}");
-        assert_eq!(ask(&mut world, conn, token, "PUT /v1/agent/leave", "").0 == 200, may, "{token}");
+    for (token, is_allowed) in [("", false), ("wrong", false), ("admin", true)] {
+        assert_eq!(call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200, is_allowed, "{token}");
+        assert_eq!(call(&mut world, conn, token, "PUT /v1/agent/leave", "").0 == 200, is_allowed, "{token}");
     }
 }
 
 #[test]
 fn a_script_that_is_registered_through_the_catalog_never_runs() {
-    let mut world = guarded(Config { scripts: true, ..config() });
+    let mut world = world_with(Config { enable_scripts: true, ..config() });
     let conn = connect(&mut world, 1);
     let check = json!({ "Name": "x", "Definition": { "Args": ["true"], "Interval": "1s" } });
     let body = json!({ "Node": "node-1", "SkipNodeUpdate": true, "Check": check });
-    assert_eq!(ask(&mut world, conn, "", "PUT /v1/catalog/register", &body.to_string()).0, 200);
-    assert!(wait(&mut world, conn, 2).is_empty());
+    assert_eq!(call(&mut world, conn, "", "PUT /v1/catalog/register", &body.to_string()).0, 200);
+    assert!(wait_for_probes(&mut world, conn, 2).is_empty());
 }
 
 #[test]
 fn a_client_with_many_slow_checks_leaves_threads_for_others() {
-    let (mut world, conn) = with_tenant(config());
-    let register = |world: &mut World, token: &str, nth: u32| {
-        let definition = json!({ "TCP": format!("10.0.0.9:{nth}"), "Interval": "1s", "Timeout": "1h" });
-        let body = json!({ "Node": format!("n{nth}"), "Address": "10.0.0.9", "Check": { "Name": "c", "Definition": definition } });
-        assert_eq!(ask(world, conn, token, "PUT /v1/catalog/register", &body.to_string()).0, 200);
+    let (mut world, conn) = world_with_tenant(config());
+    let register = |world: &mut World, token: &str, index: u32| {
+        let definition = json!({ "TCP": format!("10.0.0.9:{index}"), "Interval": "1s", "Timeout": "1h" });
+        let body = json!({ "Node": format!("n{index}"), "Address": "10.0.0.9", "Check": { "Name": "c", "Definition": definition } });
+        assert_eq!(call(world, conn, token, "PUT /v1/catalog/register", &body.to_string()).0, 200);
     };
-    (1..=300).for_each(|nth| register(&mut world, TENANT, nth));
-    let slow = wait(&mut world, conn, 2);
-    assert!((100..128).contains(&slow.len()), "{}", slow.len());
+    (1..=300).for_each(|index| register(&mut world, TENANT, index));
+    let slow_probes = wait_for_probes(&mut world, conn, 2);
+    assert!((100..128).contains(&slow_probes.len()), "{}", slow_probes.len());
     register(&mut world, "root", 301);
-    let other = wait(&mut world, conn, 2);
-    assert_eq!(other.len(), 1);
-    ask(&mut world, conn, "root", "PUT /v1/catalog/deregister", r#"{"Node":"n301"}"#);
-    wait(&mut world, conn, 1);
-    let cancelled = [&slow[0], &other[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
+    let other_probes = wait_for_probes(&mut world, conn, 2);
+    assert_eq!(other_probes.len(), 1);
+    call(&mut world, conn, "root", "PUT /v1/catalog/deregister", r#"{"Node":"n301"}"#);
+    wait_for_probes(&mut world, conn, 1);
+    let cancelled =
+        [&slow_probes[0], &other_probes[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
     assert_eq!(cancelled, [false, true]);
-    drop(slow);
-    assert!(wait(&mut world, conn, 2).len() >= 100, "the checks that had to wait run now");
+    drop(slow_probes);
+    assert!(wait_for_probes(&mut world, conn, 2).len() >= 100, "the checks that had to wait run now");
 }
 
 #[test]
 fn clients_without_a_token_leave_slots_for_queries_to_other_datacenters() {
     let mut datacenters = Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap();
-    datacenters.probe = config().world.map(|world| world.probe);
-    let (mut world, conn) = with_tenant(Config { datacenters, ..config() });
+    datacenters.probe = config().hooks.map(|world| world.probe);
+    let (mut world, conn) = world_with_tenant(Config { datacenters, ..config() });
     let query = "GET /v1/kv/a?dc=dc2&index=9&wait=10m";
     for slot in 2..1100 {
-        world.from = ([127, 0, 0, slot as u8 % 50], 1).into();
+        world.client_address = ([127, 0, 0, slot as u8 % 50], 1).into();
         let anonymous = connect(&mut world, slot);
         send(&mut world, anonymous, "", query, "");
     }
-    world.settle();
+    world.run_until_idle();
     let _running = PROBES.take();
     send(&mut world, conn, TENANT, query, "");
-    assert_eq!((heard(&mut world, conn), PROBES.take().len()), (String::new(), 1));
+    assert_eq!((receive(&mut world, conn), PROBES.take().len()), (String::new(), 1));
 }
 
 #[test]
 fn a_prepared_query_runs_with_its_own_token() {
-    let (mut world, conn) = with_tenant(config());
-    ask(&mut world, conn, "root", "PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
-    let (powerless, unknown) = (TENANT.replace('1', "2"), TENANT.replace('1', "3"));
-    ask(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": powerless }).to_string());
-    for (name, own, caller, wanted) in [
+    let (mut world, conn) = world_with_tenant(config());
+    call(&mut world, conn, "root", "PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
+    let (unprivileged, unknown) = (TENANT.replace('1', "2"), TENANT.replace('1', "3"));
+    call(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": unprivileged }).to_string());
+    for (name, query_token, caller, expected) in [
         ("a", TENANT, "", (200, true)),
         ("b", "", "", (200, false)),
-        ("c", &powerless, "root", (200, false)),
+        ("c", &unprivileged, "root", (200, false)),
         ("d", &unknown, "root", (403, false)),
     ] {
-        let query = json!({ "Name": name, "Token": own, "Service": { "Service": "web" } });
-        assert_eq!(ask(&mut world, conn, "root", "POST /v1/query", &query.to_string()).0, 200);
-        let (status, body) = ask(&mut world, conn, caller, &format!("GET /v1/query/{name}/execute"), "");
-        assert_eq!((status, body.contains("node-1")), wanted, "{name}: {body}");
+        let query = json!({ "Name": name, "Token": query_token, "Service": { "Service": "web" } });
+        assert_eq!(call(&mut world, conn, "root", "POST /v1/query", &query.to_string()).0, 200);
+        let (status, body) = call(&mut world, conn, caller, &format!("GET /v1/query/{name}/execute"), "");
+        assert_eq!((status, body.contains("node-1")), expected, "{name}: {body}");
 
-        let config =
-            dns::Config { by: Some(By { token: ANONYMOUS, is_open: false }), ..dns::Config::default() };
-        let (state, mut finder) = (world.machine.catalog(&[STATE]), dns::find::Finder::default());
-        let found =
-            finder.find(&dns::Lookup::Prepared(name.into()), &state, &config, world.now, &mut Rng::new(1));
+        let config = dns::Config {
+            caller: Some(Caller { token: ANONYMOUS, default_allow: false }),
+            ..dns::Config::default()
+        };
+        let (state, mut resolver) =
+            (world.machine.catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
+        let result = resolver.resolve(
+            &dns::Lookup::PreparedQuery(name.into()),
+            &state,
+            &config,
+            world.now,
+            &mut Rng::new(1),
+        );
         assert_eq!(
-            matches!(found, dns::Found::Instances { all, .. } if !all.is_empty()),
-            wanted.1,
+            matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty()),
+            expected.1,
             "{name} in DNS"
         );
     }
 }
 
-/// Regression: the agent's file adds three levels to a registration, which exceeded the limit of the JSON parser.
+/// Regression: the agent's state file nests a registration three levels deeper, which exceeded the depth limit of the JSON
+/// parser.
 #[test]
 fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
     let service = format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));
-    let saved = format!(
+    let saved_json = format!(
         r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#
     );
-    assert!(Registry::load(saved.as_bytes(), false).unwrap().has_target(&Change::DropService("web".into())));
-    assert_eq!(Change::read("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status, 400);
+    assert!(
+        Registry::load(saved_json.as_bytes(), false)
+            .unwrap()
+            .has_target(&Change::DeregisterService("web".into()))
+    );
+    assert_eq!(Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status, 400);
 }
 
 #[test]
@@ -203,17 +230,17 @@ fn responses_from_other_datacenters_share_a_budget() {
     use quorate_doors::probe::{Event, Step};
     let (mut datacenters, budget) =
         (Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap(), quorate_doors::Budget::new(1 << 20));
-    (datacenters.probe, datacenters.budget) = (config().world.map(|world| world.probe), budget.clone());
-    let (mut world, _) = with_tenant(Config { datacenters, ..config() });
+    (datacenters.probe, datacenters.budget) = (config().hooks.map(|world| world.probe), budget.clone());
+    let (mut world, _) = world_with_tenant(Config { datacenters, ..config() });
     for slot in 2..5 {
         let conn = connect(&mut world, slot);
         send(&mut world, conn, TENANT, "GET /v1/kv/a?dc=dc2", "");
     }
-    world.settle();
+    world.run_until_idle();
     let mut probes = PROBES.take();
-    for (nth, bytes, fits) in [(0, 450_000, true), (1, 50_000, false), (2, 20_000, true)] {
-        let step = probes[nth].talk.go_on(Event::Heard(&vec![0; bytes]));
-        assert_eq!(matches!(step, Step::Listen), fits, "{bytes}");
+    for (index, bytes, fits) in [(0, 450_000, true), (1, 50_000, false), (2, 20_000, true)] {
+        let step = probes[index].protocol.on_event(Event::Received(&vec![0; bytes]));
+        assert_eq!(matches!(step, Step::Receive), fits, "{bytes}");
     }
     drop(probes);
     assert_eq!(budget.used(), 0);

@@ -1,4 +1,4 @@
-//! Requests at the largest sizes that the wire allows.
+//! Tests of requests at the largest sizes that the protocol allows.
 
 use quorate_wire::protobuf::{put_bytes, put_message, put_number};
 
@@ -33,7 +33,7 @@ fn a_name_that_no_table_can_hold_is_rejected() {
     }
 }
 
-/// A transaction gets its whole result or an error, and never a part of it.
+/// A transaction returns its complete result or an error, never a partial result.
 #[test]
 fn the_result_of_a_transaction_is_limited() {
     let mut world = world();

@@ -1,75 +1,82 @@
 //! Tests of the etcd door with a real edge stage and real realms, but without a log.
 
-mod bad;
-mod crowd;
+mod concurrent_calls;
+mod http;
 mod limits;
 mod locks;
-mod long;
+mod long_reads;
+mod malformed;
 mod precheck;
+mod requests;
+mod resource_usage;
 mod status;
-mod talks;
 mod users;
 mod v2;
-mod web;
-mod work;
 
 use quorate_base::ConnId;
-use quorate_doors::Standing;
-use quorate_doors::etcd::CALLS;
-use quorate_pipeline::account::{Account, DEFAULT_LIMIT};
-use quorate_pipeline::parcel::EdgeOut;
+use quorate_doors::ClusterView;
+use quorate_doors::etcd::CLIENT_LISTENER;
+use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
+use quorate_pipeline::message::EdgeOut;
 use quorate_realms::Machine;
-use quorate_wire::client::{Grpc, Heard};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
 
 use crate::world::World;
 
 fn world() -> World {
-    planned(quorate_doors::etcd::Config::default())
+    world_with_config(quorate_doors::etcd::Config::default())
 }
 
-pub(super) fn planned(plan: quorate_doors::etcd::Config) -> World {
-    let mut world = World::planned(Account::new(DEFAULT_LIMIT, 1).bounds(), Machine::new(), 1, 0, plan);
-    world
-        .say(EdgeOut::Standing(Standing { level: quorate_doors::etcd::LEVEL, ..Standing::default() }.into()));
-    world.say(EdgeOut::Serving(true));
-    world.settle();
+pub(super) fn world_with_config(config: quorate_doors::etcd::Config) -> World {
+    let mut world = World::with_etcd_config(
+        MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(),
+        Machine::new(),
+        1,
+        0,
+        config,
+    );
+    world.send_to_edge(EdgeOut::ClusterView(
+        ClusterView { level: quorate_doors::etcd::LEVEL, ..ClusterView::default() }.into(),
+    ));
+    world.send_to_edge(EdgeOut::Serving(true));
+    world.run_until_idle();
     world
 }
 
 /// Counts the watches of all connections.
-fn watches(world: &mut World) -> u64 {
-    world.settle();
+fn watch_count(world: &mut World) -> u64 {
+    world.run_until_idle();
     world.edge.counters().native_watches.read()
 }
 
 /// A gRPC client with one connection.
 struct Client {
     conn: ConnId,
-    grpc: Grpc,
+    grpc: GrpcClient,
 }
 
 impl Client {
     fn new(world: &mut World, slot: u32) -> Client {
-        Client::named(world, slot, None)
+        Client::with_subject(world, slot, None)
     }
 
     /// Connects with a client certificate for `subject`, if given.
-    fn named(world: &mut World, slot: u32, subject: Option<&str>) -> Client {
-        let conn = world.connect_as(slot, CALLS, subject);
-        let mut client = Client { conn, grpc: Grpc::default() };
-        let hello = client.grpc.connect();
-        assert!(matches!(client.tell(world, &hello)[..], [Heard::Ready]));
+    fn with_subject(world: &mut World, slot: u32, subject: Option<&str>) -> Client {
+        let conn = world.connect_as(slot, CLIENT_LISTENER, subject);
+        let mut client = Client { conn, grpc: GrpcClient::default() };
+        let preface = client.grpc.connect();
+        assert!(matches!(client.exchange(world, &preface)[..], [GrpcEvent::Ready]));
         client
     }
 
-    fn tell(&mut self, world: &mut World, bytes: &[u8]) -> Vec<Heard> {
-        world.bytes(self.conn, bytes);
+    fn exchange(&mut self, world: &mut World, bytes: &[u8]) -> Vec<GrpcEvent> {
+        world.send_bytes(self.conn, bytes);
         for _ in 0..50 {
-            world.settle();
+            world.run_until_idle();
             world.now.0 += 1000; // Long calls continue when the clock advances.
         }
-        let heard = self.grpc.hear(&world.take_bytes(self.conn), &mut Vec::new());
-        heard.expect("valid server output")
+        let events = self.grpc.receive(&world.take_bytes(self.conn), &mut Vec::new());
+        events.expect("valid server output")
     }
 
     /// Makes a unary call. Returns the response, the status code and the status text.
@@ -77,10 +84,12 @@ impl Client {
         let mut out = Vec::new();
         let stream = self.grpc.call(&mut out, path, message);
         let mut response = Vec::new();
-        for heard in self.tell(world, &out) {
-            match heard {
-                Heard::Message(of, message) if of == stream => response = message,
-                Heard::Ended(of, code, text) if of == stream => return (response, code, text),
+        for event in self.exchange(world, &out) {
+            match event {
+                GrpcEvent::Message(stream_id, message) if stream_id == stream => response = message,
+                GrpcEvent::Ended(stream_id, code, text) if stream_id == stream => {
+                    return (response, code, text);
+                }
                 _ => {}
             }
         }

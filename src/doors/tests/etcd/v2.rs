@@ -1,36 +1,38 @@
 //! Tests of the v2 API through real sessions and the real realm.
 
 use quorate_base::ConnId;
-use quorate_doors::etcd::CALLS;
+use quorate_doors::etcd::CLIENT_LISTENER;
 use quorate_doors::etcd::Config;
 
-use crate::etcd::planned;
+use crate::etcd::world_with_config;
 use crate::world::World;
 
 fn world() -> World {
-    planned(Config { has_v2: true, ..Config::default() })
+    world_with_config(Config { has_v2: true, ..Config::default() })
 }
 
 /// Sends a request. Returns the status, the `X-Etcd-Index` header and the body.
-fn ask(w: &mut World, conn: ConnId, line: &str, body: &str) -> (u16, String, String) {
+fn send_request(world: &mut World, conn: ConnId, line: &str, body: &str) -> (u16, String, String) {
     let request = format!("{line} HTTP/1.1\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    w.bytes(conn, request.as_bytes());
-    heard(w, conn)
+    world.send_bytes(conn, request.as_bytes());
+    read_response(world, conn)
 }
 
-fn heard(w: &mut World, conn: ConnId) -> (u16, String, String) {
-    w.settle();
-    let said = String::from_utf8(w.take_bytes(conn)).unwrap();
-    let (head, body) =
-        said.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP")).unwrap_or(("", &said));
+fn read_response(world: &mut World, conn: ConnId) -> (u16, String, String) {
+    world.run_until_idle();
+    let response = String::from_utf8(world.take_bytes(conn)).unwrap();
+    let (head, body) = response
+        .split_once("\r\n\r\n")
+        .filter(|(head, _)| head.starts_with("HTTP"))
+        .unwrap_or(("", &response));
     let index = head.lines().find_map(|line| line.strip_prefix("X-Etcd-Index: ")).unwrap_or_default();
     (head.get(9..12).map_or(0, |status| status.parse().unwrap()), index.into(), body.trim_end().into())
 }
 
 #[test]
 fn keys_are_written_listed_and_compared() {
-    let mut w = world();
-    let conn = w.connect_to(0, CALLS);
+    let mut world = world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
     for (line, body, status, index, text) in [
         (
             "GET /v2/keys/a",
@@ -105,9 +107,9 @@ fn keys_are_written_listed_and_compared() {
         ("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed"),
         ("GET /v2/nothing", "", 404, "", "404 page not found"),
     ] {
-        assert_eq!(ask(&mut w, conn, line, body), (status, index.into(), text.into()), "{line}");
+        assert_eq!(send_request(&mut world, conn, line, body), (status, index.into(), text.into()), "{line}");
     }
-    let range = ask(&mut w, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
+    let range = send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
     assert!(
         range.contains(r#""revision":"1""#) && !range.contains("kvs"),
         "nothing of it shows in v3: {range}"
@@ -116,50 +118,69 @@ fn keys_are_written_listed_and_compared() {
 
 #[test]
 fn a_waiter_receives_the_next_change() {
-    let mut w = world();
-    let [writer, one, all, past] = [0, 1, 2, 3].map(|slot| w.connect_to(slot, CALLS));
-    assert_eq!(ask(&mut w, one, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
-    assert_eq!(ask(&mut w, all, "GET /v2/keys/d?wait=true&recursive=true&stream=true", "").0, 200);
+    let mut world = world();
+    let [writer, key_watcher, stream_watcher, history_watcher] =
+        [0, 1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
+    assert_eq!(
+        send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""),
+        (200, "0".into(), "".into())
+    );
+    assert_eq!(
+        send_request(&mut world, stream_watcher, "GET /v2/keys/d?wait=true&recursive=true&stream=true", "").0,
+        200
+    );
     for key in ["d/_hidden", "d/b", "d/a", "d/c"] {
-        assert_eq!(ask(&mut w, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
+        assert_eq!(send_request(&mut world, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
     }
-    let told = heard(&mut w, one).2;
-    assert!(told.contains(r#""key":"/d/a""#) && told.ends_with("\r\n0"), "one event, and the end: {told}");
-    let told = heard(&mut w, all).2;
-    let keys: Vec<_> = told.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
-    assert_eq!(keys, ["b", "a", "c"], "{told}");
-    assert!(ask(&mut w, past, "GET /v2/keys/d?wait=true&recursive=true&waitIndex=3", "").2.contains("/d/a"));
-    // Two watches have been answered. The third ends when its client disconnects.
-    assert!(ask(&mut w, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
-    w.end(all);
-    assert!(ask(&mut w, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":0"#));
+    let events = read_response(&mut world, key_watcher).2;
+    assert!(
+        events.contains(r#""key":"/d/a""#) && events.ends_with("\r\n0"),
+        "one event, and the end: {events}"
+    );
+    let events = read_response(&mut world, stream_watcher).2;
+    let keys: Vec<_> = events.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
+    assert_eq!(keys, ["b", "a", "c"], "{events}");
+    assert!(
+        send_request(&mut world, history_watcher, "GET /v2/keys/d?wait=true&recursive=true&waitIndex=3", "")
+            .2
+            .contains("/d/a")
+    );
+    // Two watches have completed. The streaming watch ends when its client disconnects.
+    assert!(send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
+    world.disconnect(stream_watcher);
+    assert!(send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":0"#));
 }
 
 #[test]
 fn a_node_reports_its_remaining_ttl() {
-    let mut w = world();
-    let conn = w.connect_to(0, CALLS);
-    assert!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#));
-    assert!(ask(&mut w, conn, "GET /v2/keys/", "").2.contains(r#""ttl":7"#));
+    let mut world = world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    assert!(send_request(&mut world, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#));
+    assert!(send_request(&mut world, conn, "GET /v2/keys/", "").2.contains(r#""ttl":7"#));
     assert!(
-        ask(&mut w, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true").2.contains(r#""value":"v""#)
+        send_request(&mut world, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true")
+            .2
+            .contains(r#""value":"v""#)
     );
 }
 
 #[test]
 fn the_v2_api_is_off_by_default() {
-    let mut w = planned(Config::default());
-    let conn = w.connect_to(0, CALLS);
-    assert_eq!(ask(&mut w, conn, "PUT /v2/keys/a", "value=v"), (404, "".into(), "404 page not found".into()));
+    let mut world = world_with_config(Config::default());
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    assert_eq!(
+        send_request(&mut world, conn, "PUT /v2/keys/a", "value=v"),
+        (404, "".into(), "404 page not found".into())
+    );
 }
 
 /// Each ancestor becomes a record with its whole path, so 8,000 levels would store 64 MB.
 #[test]
 fn a_very_deep_path_is_rejected() {
-    let mut w = world();
-    let conn = w.connect_to(0, CALLS);
+    let mut world = world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
     for (levels, status) in [(64, 201), (65, 400)] {
         let line = format!("PUT /v2/keys{}", format!("/{levels}").repeat(levels));
-        assert_eq!(ask(&mut w, conn, &line, "value=1").0, status);
+        assert_eq!(send_request(&mut world, conn, &line, "value=1").0, status);
     }
 }

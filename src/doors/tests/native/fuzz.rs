@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{ConnId, Nanos, Rng};
-use quorate_doors::Bounds;
-use quorate_doors::native::wire::{self, Ask, Hello, REQUEST_MAX, Say};
-use quorate_pipeline::parcel::EdgeOut;
-use quorate_realms::core::Open;
-use quorate_realms::kv::ops::{self, Delete, Grant, Group, History, Op, Put, Query, Range, Record};
+use quorate_doors::RequestLimits;
+use quorate_doors::native::wire::{self, Hello, REQUEST_MAX, RequestKind, ResponseKind};
+use quorate_pipeline::message::EdgeOut;
+use quorate_realms::core::OpenSession;
+use quorate_realms::kv::ops::{self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record};
 use quorate_realms::reply::{Reply, Status};
 
 use crate::world::World;
 
-fn frame(ask: Ask, request: u64, body: &[u8]) -> Vec<u8> {
+fn frame(kind: RequestKind, request: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    wire::put_frame(&mut out, ask as u8, request, body);
+    wire::put_frame(&mut out, kind as u8, request, body);
     out
 }
 
@@ -22,14 +22,20 @@ fn frame(ask: Ask, request: u64, body: &[u8]) -> Vec<u8> {
 fn random_bytes_do_not_crash_the_door() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
-        let mut w = World::new(Bounds { writes: 1 + rng.below(20) as usize, ..Bounds::default() });
+        let mut world =
+            World::new(RequestLimits { writes: 1 + rng.below(20) as usize, ..RequestLimits::default() });
         for slot in 0..4 {
-            let conn = w.connect(slot);
-            let mut stream = frame(Ask::Hello, 0, &Hello::default().encode());
+            let conn = world.connect(slot);
+            let mut stream = frame(RequestKind::Hello, 0, &Hello::default().encode());
             for n in 1..rng.between(2, 30) {
-                let body = some_body(&mut rng);
+                let body = random_body(&mut rng);
                 stream.extend(frame(
-                    *rng.pick(&[Ask::Write, Ask::Read, Ask::Watch, Ask::KeepAlive]),
+                    *rng.pick(&[
+                        RequestKind::Write,
+                        RequestKind::Read,
+                        RequestKind::Watch,
+                        RequestKind::KeepAlive,
+                    ]),
                     n,
                     &body,
                 ));
@@ -39,28 +45,29 @@ fn random_bytes_do_not_crash_the_door() {
                 }
             }
             for _ in 0..rng.below(6) {
-                let at = rng.below(stream.len() as u64) as usize;
-                stream[at] ^= 1 << rng.below(8);
+                let offset = rng.below(stream.len() as u64) as usize;
+                stream[offset] ^= 1 << rng.below(8);
             }
-            w.feed(conn, &stream, &mut rng);
+            world.send_fragmented(conn, &stream, &mut rng);
         }
-        w.settle();
-        let pending = w.edge.counters().writes_pending.read() + w.edge.counters().reads_pending.read();
+        world.run_until_idle();
+        let pending =
+            world.edge.counters().writes_pending.read() + world.edge.counters().reads_pending.read();
         assert_eq!(pending, 0, "seed {seed}: a request was never answered");
     }
 }
 
-fn some_body(rng: &mut Rng) -> Vec<u8> {
+fn random_body(rng: &mut Rng) -> Vec<u8> {
     let key = vec![b'a' + rng.below(3) as u8];
     let mut body = match rng.below(4) {
         0 => Op::Put(Put { key, value: vec![7; rng.below(200) as usize], ..Put::default() }).encode(),
         1 => Query::Range(Range { key, ..Range::default() }).encode(),
-        2 => history(&key, rng.below(9)),
+        2 => watch_request(&key, rng.below(9)),
         _ => (0..rng.below(60)).map(|_| rng.next_u64() as u8).collect(),
     };
     if rng.chance(0.3) && !body.is_empty() {
-        let at = rng.below(body.len() as u64) as usize;
-        body[at] = rng.next_u64() as u8;
+        let offset = rng.below(body.len() as u64) as usize;
+        body[offset] = rng.next_u64() as u8;
     }
     if rng.chance(0.1) {
         body.truncate(rng.below(body.len() as u64 + 1) as usize);
@@ -68,8 +75,8 @@ fn some_body(rng: &mut Rng) -> Vec<u8> {
     body
 }
 
-fn history(key: &[u8], revision: u64) -> Vec<u8> {
-    let history = History { key: key.to_vec(), end: b"z".to_vec(), revision, ..History::default() };
+fn watch_request(key: &[u8], revision: u64) -> Vec<u8> {
+    let history = HistoryQuery { key: key.to_vec(), end: b"z".to_vec(), revision, ..HistoryQuery::default() };
     rkyv::to_bytes::<rkyv::rancor::Failure>(&history).unwrap().into_vec()
 }
 
@@ -78,83 +85,100 @@ fn history(key: &[u8], revision: u64) -> Vec<u8> {
 struct Client {
     conn: Option<ConnId>,
     session: u64,
-    /// Number of the last write, and of the last other request.
-    write: u64,
-    other: u64,
-    /// Pending requests by number, each with the frame to resend if it is retried.
-    open: BTreeMap<u64, Option<Vec<u8>>>,
+    /// The request id of the last write. Other requests are numbered separately, from `OTHER_ID_BASE`.
+    last_write_id: u64,
+    last_other_id: u64,
+    /// Pending requests by request id. A retryable request keeps its frame for resending.
+    pending: BTreeMap<u64, Option<Vec<u8>>>,
     /// The number of puts to the key that only this client writes.
-    puts: u64,
-    /// The number of the client's watch. `seen` has the revisions of its events.
-    watch: Option<u64>,
-    seen: Vec<(u64, u64)>,
-    from: u64,
+    put_count: u64,
+    /// The request id of the client's watch. `seen_revisions` holds the revisions of its events.
+    watch_id: Option<u64>,
+    seen_revisions: Vec<(u64, u64)>,
+    start_revision: u64,
 }
 
-const FREE: u64 = REQUEST_MAX / 2;
+const OTHER_ID_BASE: u64 = REQUEST_MAX / 2;
 
 impl Client {
-    fn reconnect(&mut self, w: &mut World, slot: u32) {
+    fn reconnect(&mut self, world: &mut World, slot: u32) {
         if let Some(conn) = self.conn.take() {
-            w.end(conn);
+            world.disconnect(conn);
         }
-        let conn = w.connect(slot);
+        let conn = world.connect(slot);
         self.conn = Some(conn);
-        w.bytes(
+        world.send_bytes(
             conn,
-            &frame(Ask::Hello, FREE, &Hello { session: self.session, ttl_ms: 5000, seen: 0 }.encode()),
+            &frame(
+                RequestKind::Hello,
+                OTHER_ID_BASE,
+                &Hello { session: self.session, ttl_ms: 5000, last_seen_revision: 0 }.encode(),
+            ),
         );
-        self.open.retain(|_, again| again.is_some());
-        self.open.values().flatten().for_each(|frame| w.bytes(conn, frame));
-        if self.watch.is_some() {
-            self.other += 1;
-            self.watch = Some(FREE + self.other);
-            self.from = self.seen.last().map_or(1, |(revision, _)| revision + 1);
-            self.open.insert(FREE + self.other, None);
-            w.bytes(conn, &frame(Ask::Watch, FREE + self.other, &history(b"a", self.from)));
+        self.pending.retain(|_, retry_frame| retry_frame.is_some());
+        self.pending.values().flatten().for_each(|frame| world.send_bytes(conn, frame));
+        if self.watch_id.is_some() {
+            self.last_other_id += 1;
+            self.watch_id = Some(OTHER_ID_BASE + self.last_other_id);
+            self.start_revision = self.seen_revisions.last().map_or(1, |(revision, _)| revision + 1);
+            self.pending.insert(OTHER_ID_BASE + self.last_other_id, None);
+            world.send_bytes(
+                conn,
+                &frame(
+                    RequestKind::Watch,
+                    OTHER_ID_BASE + self.last_other_id,
+                    &watch_request(b"a", self.start_revision),
+                ),
+            );
         }
     }
 
-    fn ask(&mut self, w: &mut World, ask: Ask, body: &[u8], again: bool) -> u64 {
-        let number = if again {
-            self.write += 1;
-            self.write
+    fn send_request(&mut self, world: &mut World, kind: RequestKind, body: &[u8], is_retryable: bool) -> u64 {
+        let request_id = if is_retryable {
+            self.last_write_id += 1;
+            self.last_write_id
         } else {
-            self.other += 1;
-            FREE + self.other
+            self.last_other_id += 1;
+            OTHER_ID_BASE + self.last_other_id
         };
-        let bytes = frame(ask, number, body);
-        w.bytes(self.conn.unwrap(), &bytes);
-        self.open.insert(number, again.then_some(bytes));
-        number
+        let bytes = frame(kind, request_id, body);
+        world.send_bytes(self.conn.unwrap(), &bytes);
+        self.pending.insert(request_id, is_retryable.then_some(bytes));
+        request_id
     }
 
-    fn listen(&mut self, w: &mut World, seed: u64) {
+    fn receive(&mut self, world: &mut World, seed: u64) {
         let Some(conn) = self.conn else { return };
-        for (head, body) in w.frames(conn) {
-            match Say::from_byte(head.kind).unwrap() {
-                Say::Welcome | Say::LeaseGone => {}
-                Say::Event => {
-                    assert_eq!(Some(head.request), self.watch, "seed {seed}");
-                    for group in Group::all(&body) {
-                        for record in Record::all(group.bytes) {
-                            self.seen.push((group.revision, record.modified));
+        for (header, body) in world.take_frames(conn) {
+            match ResponseKind::from_byte(header.kind).unwrap() {
+                ResponseKind::Welcome | ResponseKind::LeaseExpired => {}
+                ResponseKind::Event => {
+                    assert_eq!(Some(header.request_id), self.watch_id, "seed {seed}");
+                    for group in EventGroup::decode_all(&body) {
+                        for record in Record::decode_all(group.bytes) {
+                            self.seen_revisions.push((group.revision, record.mod_revision));
                         }
                     }
                 }
-                say => {
-                    assert!(self.open.remove(&head.request).is_some(), "seed {seed}: {say:?} comes twice");
-                    if say == Say::Reply && self.session == 0 && head.request > FREE {
-                        let reply = Reply::take(&mut &body[..]).unwrap();
+                kind => {
+                    assert!(
+                        self.pending.remove(&header.request_id).is_some(),
+                        "seed {seed}: {kind:?} comes twice"
+                    );
+                    if kind == ResponseKind::Reply && self.session == 0 && header.request_id > OTHER_ID_BASE {
+                        let reply = Reply::decode(&mut &body[..]).unwrap();
                         if reply.status == Status::Ok && reply.body.len() == 16 {
                             self.session = u64::from_le_bytes(*reply.body.first_chunk().unwrap());
                         }
                     }
-                    assert!(say != Say::Error || head.request > FREE, "seed {seed}: a write failed");
+                    assert!(
+                        kind != ResponseKind::Error || header.request_id > OTHER_ID_BASE,
+                        "seed {seed}: a write failed"
+                    );
                 }
             }
         }
-        assert!(!w.net.closed.contains(&conn), "seed {seed}: hung up on");
+        assert!(!world.net.closed.contains(&conn), "seed {seed}: hung up on");
     }
 }
 
@@ -164,13 +188,19 @@ impl Client {
 fn writes_and_events_happen_exactly_once() {
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
-        let mut w = World::new(Bounds { writes: 1 + rng.below(12) as usize, ..Bounds::default() });
+        let mut world =
+            World::new(RequestLimits { writes: 1 + rng.below(12) as usize, ..RequestLimits::default() });
         let mut clients: Vec<Client> = (0..3).map(|_| Client::default()).collect();
         for (slot, client) in clients.iter_mut().enumerate() {
-            client.reconnect(&mut w, slot as u32);
-            client.ask(&mut w, Ask::OpenSession, &Open { window: 64, ttl_ms: 5000 }.encode(), false);
-            w.settle();
-            client.listen(&mut w, seed);
+            client.reconnect(&mut world, slot as u32);
+            client.send_request(
+                &mut world,
+                RequestKind::OpenSession,
+                &OpenSession { window: 64, ttl_ms: 5000 }.encode(),
+                false,
+            );
+            world.run_until_idle();
+            client.receive(&mut world, seed);
             assert!(client.session > 0);
         }
         for _ in 0..200 {
@@ -178,62 +208,80 @@ fn writes_and_events_happen_exactly_once() {
             let client = &mut clients[slot];
             let key = vec![b'a' + slot as u8];
             match rng.below(12) {
-                0..5 if client.open.len() < 40 => {
+                0..5 if client.pending.len() < 40 => {
                     let ops = (0..rng.between(1, 3))
                         .map(|_| Op::Put(Put { key: key.clone(), value: vec![1; 20], ..Put::default() }))
                         .collect::<Vec<_>>();
-                    client.puts += ops.len() as u64;
-                    client.ask(&mut w, Ask::Write, &ops::Write { ops }.encode(), true);
+                    client.put_count += ops.len() as u64;
+                    client.send_request(&mut world, RequestKind::Write, &ops::Write { ops }.encode(), true);
                 }
                 5 => {
                     let query = Query::Range(Range { key, ..Range::default() }).encode();
-                    client.ask(&mut w, *rng.pick(&[Ask::Read, Ask::ReadLocal]), &query, false);
+                    client.send_request(
+                        &mut world,
+                        *rng.pick(&[RequestKind::Read, RequestKind::ReadLocal]),
+                        &query,
+                        false,
+                    );
                 }
-                6 if client.watch.is_none() => {
-                    client.from = rng.between(1, 4);
-                    let number = client.ask(&mut w, Ask::Watch, &history(b"a", client.from), false);
-                    client.watch = Some(number);
+                6 if client.watch_id.is_none() => {
+                    client.start_revision = rng.between(1, 4);
+                    let request_id = client.send_request(
+                        &mut world,
+                        RequestKind::Watch,
+                        &watch_request(b"a", client.start_revision),
+                        false,
+                    );
+                    client.watch_id = Some(request_id);
                 }
                 7 => {
-                    let gone = Delete { key: b"x".to_vec(), ..Delete::default() };
-                    client.ask(&mut w, Ask::Write, &Op::Delete(gone).encode(), true);
+                    let delete = Delete { key: b"x".to_vec(), ..Delete::default() };
+                    client.send_request(&mut world, RequestKind::Write, &Op::Delete(delete).encode(), true);
                 }
                 8 => {
                     let grant = Op::Grant(Grant { lease: 0, ttl_s: 5 });
-                    client.ask(&mut w, Ask::Write, &grant.encode(), true);
-                    client.ask(&mut w, Ask::KeepAlive, &rng.below(5).to_le_bytes(), false);
-                    w.say(EdgeOut::Gone(vec![(1, rng.below(5))]));
+                    client.send_request(&mut world, RequestKind::Write, &grant.encode(), true);
+                    client.send_request(
+                        &mut world,
+                        RequestKind::KeepAlive,
+                        &rng.below(5).to_le_bytes(),
+                        false,
+                    );
+                    world.send_to_edge(EdgeOut::Expired(vec![(1, rng.below(5))]));
                 }
-                9 if rng.chance(0.5) => client.reconnect(&mut w, slot as u32),
-                10 => w.now = w.now.plus(Nanos::from_millis(rng.below(100))),
+                9 if rng.chance(0.5) => client.reconnect(&mut world, slot as u32),
+                10 => world.now = world.now.plus(Nanos::from_millis(rng.below(100))),
                 _ => {
-                    w.turn();
+                    world.turn();
                 }
             }
             if rng.chance(0.3) {
-                w.apply();
+                world.apply();
             }
-            clients.iter_mut().for_each(|client| client.listen(&mut w, seed));
+            clients.iter_mut().for_each(|client| client.receive(&mut world, seed));
         }
-        w.settle();
+        world.run_until_idle();
         for (slot, client) in clients.iter_mut().enumerate() {
-            client.listen(&mut w, seed);
-            assert!(client.open.is_empty(), "seed {seed}: no answer to {:?}", client.open.keys());
+            client.receive(&mut world, seed);
+            assert!(client.pending.is_empty(), "seed {seed}: no answer to {:?}", client.pending.keys());
             let query = Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
             let mut reply = Vec::new();
-            w.machine.read(1, &query, &mut reply);
-            let body = Reply::take(&mut &reply[..]).unwrap().body;
-            let version = Record::all(&body[16..]).next().map_or(0, |record| record.version);
-            assert_eq!(version, client.puts, "seed {seed} client {slot}");
-            let revisions: Vec<u64> = client.seen.iter().map(|(revision, _)| *revision).collect();
-            if client.watch.is_some() {
+            world.machine.read(1, &query, &mut reply);
+            let body = Reply::decode(&mut &reply[..]).unwrap().body;
+            let version = Record::decode_all(&body[16..]).next().map_or(0, |record| record.version);
+            assert_eq!(version, client.put_count, "seed {seed} client {slot}");
+            let revisions: Vec<u64> = client.seen_revisions.iter().map(|(revision, _)| *revision).collect();
+            if client.watch_id.is_some() {
                 let first = *revisions.first().unwrap_or(&2);
-                let all: Vec<u64> = (first..=w.machine.kv().revision()).collect();
-                assert_eq!(revisions, all, "seed {seed} client {slot}: events lost or repeated");
-                assert!(first <= 4 || client.from > 1, "seed {seed}: events before {first} are missing");
+                let expected: Vec<u64> = (first..=world.machine.kv().revision()).collect();
+                assert_eq!(revisions, expected, "seed {seed} client {slot}: events lost or repeated");
+                assert!(
+                    first <= 4 || client.start_revision > 1,
+                    "seed {seed}: events before {first} are missing"
+                );
             }
         }
-        let counters = w.edge.counters();
+        let counters = world.edge.counters();
         assert_eq!((counters.writes_pending.read(), counters.reads_pending.read()), (0, 0), "seed {seed}");
     }
 }

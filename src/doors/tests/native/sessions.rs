@@ -1,80 +1,81 @@
-//! How many exactly-once sessions one address gets.
+//! Tests of the per-address limit on exactly-once sessions.
 
 use quorate_base::ConnId;
-use quorate_doors::Bounds;
-use quorate_doors::native::wire::{self, Ask, Hello, Say};
-use quorate_realms::core::{Open, TTL_MS_MAX};
+use quorate_doors::RequestLimits;
+use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
+use quorate_realms::core::{OpenSession, TTL_MS_MAX};
 
 use crate::world::{SESSIONS_MAX, World};
 
-fn greet(w: &mut World, slot: u32) -> ConnId {
-    let conn = w.connect(slot);
-    let hello = Hello { session: 0, ttl_ms: 0, seen: 0 }.encode();
+fn connect(world: &mut World, slot: u32) -> ConnId {
+    let conn = world.connect(slot);
+    let hello = Hello { session: 0, ttl_ms: 0, last_seen_revision: 0 }.encode();
     let mut out = Vec::new();
-    wire::put_frame(&mut out, Ask::Hello as u8, 0, &hello);
-    w.bytes(conn, &out);
-    w.settle();
-    w.frames(conn);
+    wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &hello);
+    world.send_bytes(conn, &out);
+    world.run_until_idle();
+    world.take_frames(conn);
     conn
 }
 
 /// Opens `count` sessions with a TTL of one day. Each replaces the previous one as the connection's session.
-fn open(w: &mut World, conn: ConnId, count: u32) {
-    let open = Open { window: 1, ttl_ms: TTL_MS_MAX }.encode();
+fn open_sessions(world: &mut World, conn: ConnId, count: u32) {
+    let request = OpenSession { window: 1, ttl_ms: TTL_MS_MAX }.encode();
     let mut out = Vec::new();
-    (1..=count).for_each(|n| wire::put_frame(&mut out, Ask::OpenSession as u8, n.into(), &open));
-    w.bytes(conn, &out);
+    (1..=count).for_each(|n| wire::put_frame(&mut out, RequestKind::OpenSession as u8, n.into(), &request));
+    world.send_bytes(conn, &out);
 }
 
-/// How often the log has a command that ends a session.
-fn ended(w: &World) -> usize {
-    w.logged.iter().filter(|line| line.contains("realm 0 kind 5")).count()
+/// Counts the logged commands that close a session.
+fn closed_session_count(world: &World) -> usize {
+    world.logged_commands.iter().filter(|line| line.contains("realm 0 kind 5")).count()
 }
 
 /// Regression: one client could occupy all of a cluster's sessions for a day.
 #[test]
 fn a_new_session_evicts_the_least_recently_used_one() {
-    let mut w = World::new(Bounds::default());
-    let (first, other) = (greet(&mut w, 1), greet(&mut w, 2));
-    open(&mut w, first, 1);
-    w.settle();
+    let mut world = World::new(RequestLimits::default());
+    let (first, second) = (connect(&mut world, 1), connect(&mut world, 2));
+    open_sessions(&mut world, first, 1);
+    world.run_until_idle();
     for _ in 0..SESSIONS_MAX + 50 {
-        open(&mut w, other, 1);
-        w.settle();
+        open_sessions(&mut world, second, 1);
+        world.run_until_idle();
     }
-    let replies = w.frames(other);
-    assert!(replies.iter().all(|(head, _)| head.kind == Say::Reply as u8));
-    assert_eq!((replies.len(), ended(&w)), (SESSIONS_MAX as usize + 50, 51));
+    let replies = world.take_frames(second);
+    assert!(replies.iter().all(|(header, _)| header.kind == ResponseKind::Reply as u8));
+    assert_eq!((replies.len(), closed_session_count(&world)), (SESSIONS_MAX as usize + 50, 51));
 
     // The first client's session is the oldest, but survives because it is in use.
-    let close = 1u64.to_le_bytes();
+    let close_request = 1u64.to_le_bytes();
     let mut out = Vec::new();
-    w.frames(first);
-    wire::put_frame(&mut out, Ask::CloseSession as u8, 2, &close);
-    w.bytes(first, &out);
-    w.settle();
-    let (head, reply) = w.frames(first).remove(0);
-    assert_eq!((head.kind, &reply[..2]), (Say::Reply as u8, &[0, 0][..]), "it was there");
+    world.take_frames(first);
+    wire::put_frame(&mut out, RequestKind::CloseSession as u8, 2, &close_request);
+    world.send_bytes(first, &out);
+    world.run_until_idle();
+    let (header, reply) = world.take_frames(first).remove(0);
+    assert_eq!((header.kind, &reply[..2]), (ResponseKind::Reply as u8, &[0, 0][..]), "it was there");
 }
 
 #[test]
 fn pending_sessions_count_towards_the_limit() {
-    let mut w = World::new(Bounds::default());
-    let conn = greet(&mut w, 1);
-    open(&mut w, conn, SESSIONS_MAX + 5);
-    w.settle();
-    let refused = w.frames(conn).iter().filter(|(head, _)| head.kind == Say::Error as u8).count();
-    assert_eq!(refused, 5);
+    let mut world = World::new(RequestLimits::default());
+    let conn = connect(&mut world, 1);
+    open_sessions(&mut world, conn, SESSIONS_MAX + 5);
+    world.run_until_idle();
+    let rejected_count =
+        world.take_frames(conn).iter().filter(|(header, _)| header.kind == ResponseKind::Error as u8).count();
+    assert_eq!(rejected_count, 5);
 }
 
-/// No client knows the session's id, so it would otherwise stay unused until it expires.
+/// No client learns the session's id, so the session would otherwise stay unused until it expires.
 #[test]
 fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
-    let mut w = World::new(Bounds::default());
-    let conn = greet(&mut w, 1);
-    open(&mut w, conn, 3);
-    while w.turn() {}
-    w.end(conn);
-    w.settle();
-    assert_eq!(ended(&w), 3);
+    let mut world = World::new(RequestLimits::default());
+    let conn = connect(&mut world, 1);
+    open_sessions(&mut world, conn, 3);
+    while world.turn() {}
+    world.disconnect(conn);
+    world.run_until_idle();
+    assert_eq!(closed_session_count(&world), 3);
 }

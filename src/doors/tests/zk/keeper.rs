@@ -1,47 +1,51 @@
-//! ClickHouse Keeper's requests, as frames.
+//! Frame-level tests of the ClickHouse Keeper protocol extensions.
 
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::bench::Bench;
-use super::talks::{Client, Frame, bench, create, events, multi, number, read, set};
+use super::harness::Harness;
+use super::requests::{
+    Client, Frame, create_record, harness, multi_record, path_and_int, read_record, set_record, watch_events,
+};
 
 /// A client that has read the feature flags, and a tree with `/t/a/x`, `/t/b` and the ephemeral `/t/e`.
-fn stage() -> (Bench, Client) {
-    let mut bench = bench();
-    let mut client = Client::new(&mut bench);
-    let flags = client.call(&mut bench, op::GET_DATA, &read("/keeper/feature_flags", false));
+fn setup() -> (Harness, Client) {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    let flags = client.call(&mut harness, op::GET_DATA, &read_record("/keeper/feature_flags", false));
     assert_eq!((flags.err, flags.body[4]), (0, 0b1111_1110));
     for path in ["/t", "/t/a", "/t/a/x", "/t/b", "/t-"] {
-        assert_eq!(client.call(&mut bench, op::CREATE, &create(path)).err, 0);
+        assert_eq!(client.call(&mut harness, op::CREATE, &create_record(path)).err, 0);
     }
-    let mut ephemeral = create("/t/e");
+    let mut ephemeral = create_record("/t/e");
     *ephemeral.last_mut().unwrap() = 1;
-    assert_eq!(client.call(&mut bench, op::CREATE, &ephemeral).err, 0);
-    (bench, client)
+    assert_eq!(client.call(&mut harness, op::CREATE, &ephemeral).err, 0);
+    (harness, client)
 }
 
 /// Like `Client::call`, for a read that may take several turns.
-fn call(bench: &mut Bench, client: &mut Client, code: i32, record: &[u8]) -> Frame {
-    client.send(bench, code, record);
-    bench.settle();
-    while bench.go_on() {}
-    client.hear(bench).pop().expect("a reply")
+fn call(harness: &mut Harness, client: &mut Client, code: i32, record: &[u8]) -> Frame {
+    client.send(harness, code, record);
+    harness.run_until_idle();
+    while harness.run_background_turn() {}
+    client.receive(harness).pop().expect("a reply")
 }
 
-fn strings(reader: &mut Reader<'_>) -> Vec<String> {
+fn read_strings(reader: &mut Reader<'_>) -> Vec<String> {
     let count = reader.i32().unwrap();
     (0..count).map(|_| String::from_utf8(reader.bytes().unwrap().unwrap().to_vec()).unwrap()).collect()
 }
 
-fn below(bench: &mut Bench, client: &mut Client, path: &str) -> Vec<String> {
-    let mut all = strings(&mut Reader::new(&call(bench, client, op::LIST_RECURSIVE, &number(path, -1)).body));
-    all.sort();
-    all
+fn list_descendants(harness: &mut Harness, client: &mut Client, path: &str) -> Vec<String> {
+    let mut paths = read_strings(&mut Reader::new(
+        &call(harness, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body,
+    ));
+    paths.sort();
+    paths
 }
 
 /// Reads the header of one result of a multi: its opcode and its error.
-fn header(reader: &mut Reader<'_>) -> (i32, i32) {
+fn read_multi_header(reader: &mut Reader<'_>) -> (i32, i32) {
     let (code, _, err) = (reader.i32().unwrap(), reader.bool(), reader.i32().unwrap());
     (code, err)
 }
@@ -49,132 +53,151 @@ fn header(reader: &mut Reader<'_>) -> (i32, i32) {
 #[test]
 fn listings_do_not_depend_on_the_length_of_a_turn() {
     for visits in [None, Some(1), Some(2)] {
-        let (mut bench, mut client) = stage();
-        bench.visits = visits;
+        let (mut harness, mut client) = setup();
+        harness.visits_per_turn = visits;
         for (kind, names) in [(0, &["a", "b", "e"][..]), (1, &["a", "b"]), (2, &["e"])] {
-            let record = [read("/t", false), vec![kind]].concat();
-            let reply = call(&mut bench, &mut client, op::FILTERED_LIST, &record);
+            let record = [read_record("/t", false), vec![kind]].concat();
+            let reply = call(&mut harness, &mut client, op::FILTERED_LIST, &record);
             let mut body = Reader::new(&reply.body);
-            assert_eq!(strings(&mut body), names);
+            assert_eq!(read_strings(&mut body), names);
             assert_eq!((Stat::read(&mut body).unwrap().num_children, body.rest()), (3, &[][..]));
         }
-        let reply =
-            call(&mut bench, &mut client, op::LIST_WITH_DATA, &[read("/t", false), vec![1, 1, 1]].concat());
+        let reply = call(
+            &mut harness,
+            &mut client,
+            op::LIST_WITH_DATA,
+            &[read_record("/t", false), vec![1, 1, 1]].concat(),
+        );
         let mut body = Reader::new(&reply.body);
-        assert_eq!(strings(&mut body), ["a", "b"]);
+        assert_eq!(read_strings(&mut body), ["a", "b"]);
         Stat::read(&mut body).unwrap();
         let stats = (0..body.i32().unwrap()).map(|_| Stat::read(&mut body).unwrap().num_children);
         assert_eq!(stats.collect::<Vec<_>>(), [1, 0]);
-        assert_eq!(strings(&mut body), ["v", "v"]);
+        assert_eq!(read_strings(&mut body), ["v", "v"]);
 
-        assert_eq!(below(&mut bench, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/b", "/t/e"]);
-        let reply = call(&mut bench, &mut client, op::LIST_RECURSIVE, &number("/t", 2));
-        assert_eq!(strings(&mut Reader::new(&reply.body)).len(), 2);
+        assert_eq!(list_descendants(&mut harness, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/b", "/t/e"]);
+        let reply = call(&mut harness, &mut client, op::LIST_RECURSIVE, &path_and_int("/t", 2));
+        assert_eq!(read_strings(&mut Reader::new(&reply.body)).len(), 2);
     }
 }
 
 #[test]
-fn checks_and_tolerant_writes_end_as_in_keeper() {
-    let (mut bench, mut client) = stage();
-    let children = |count: i32| {
-        let mut record = [number("/t", -1), vec![0xff; 56]].concat();
+fn checks_and_tolerant_writes_return_keeper_error_codes() {
+    let (mut harness, mut client) = setup();
+    let check_child_count = |count: i32| {
+        let mut record = [path_and_int("/t", -1), vec![0xff; 56]].concat();
         record.put_i32(count);
         record.put_i64(-1);
         record
     };
     for (op, record, err) in [
-        (op::CHECK_NOT_EXISTS, number("/none", -1), code::OK),
-        (op::CHECK_NOT_EXISTS, number("/t", 7), code::OK),
-        (op::CHECK_NOT_EXISTS, number("/t", -1), code::NODE_EXISTS),
-        (op::CHECK_STAT, children(3), code::OK),
-        (op::CHECK_STAT, children(2), code::BAD_VERSION),
-        (op::CREATE_IF_NOT_EXISTS, create("/t/a"), code::OK),
-        (op::CREATE_IF_NOT_EXISTS, create("/t/new"), code::OK),
-        (op::CREATE_IF_NOT_EXISTS, create("/none/new"), code::NO_NODE),
-        (op::TRY_REMOVE, number("/none", -1), code::OK),
-        (op::TRY_REMOVE, number("/t/a", -1), code::OK),
-        (op::TRY_REMOVE, number("/t/e", 7), code::OK),
-        (op::TRY_REMOVE, number("/t/b", -1), code::OK),
-        (op::REMOVE_RECURSIVE, number("/t", 4), code::NOT_EMPTY),
-        (op::REMOVE_RECURSIVE, number("/none", 1), code::OK),
-        (op::REMOVE_RECURSIVE, number("/zookeeper", 100), code::BAD_ARGUMENTS),
+        (op::CHECK_NOT_EXISTS, path_and_int("/none", -1), code::OK),
+        (op::CHECK_NOT_EXISTS, path_and_int("/t", 7), code::OK),
+        (op::CHECK_NOT_EXISTS, path_and_int("/t", -1), code::NODE_EXISTS),
+        (op::CHECK_STAT, check_child_count(3), code::OK),
+        (op::CHECK_STAT, check_child_count(2), code::BAD_VERSION),
+        (op::CREATE_IF_NOT_EXISTS, create_record("/t/a"), code::OK),
+        (op::CREATE_IF_NOT_EXISTS, create_record("/t/new"), code::OK),
+        (op::CREATE_IF_NOT_EXISTS, create_record("/none/new"), code::NO_NODE),
+        (op::TRY_REMOVE, path_and_int("/none", -1), code::OK),
+        (op::TRY_REMOVE, path_and_int("/t/a", -1), code::OK),
+        (op::TRY_REMOVE, path_and_int("/t/e", 7), code::OK),
+        (op::TRY_REMOVE, path_and_int("/t/b", -1), code::OK),
+        (op::REMOVE_RECURSIVE, path_and_int("/t", 4), code::NOT_EMPTY),
+        (op::REMOVE_RECURSIVE, path_and_int("/none", 1), code::OK),
+        (op::REMOVE_RECURSIVE, path_and_int("/zookeeper", 100), code::BAD_ARGUMENTS),
     ] {
-        assert_eq!(client.call(&mut bench, op, &record).err, err, "{op}: {record:?}");
+        assert_eq!(client.call(&mut harness, op, &record).err, err, "{op}: {record:?}");
     }
-    assert_eq!(below(&mut bench, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/e", "/t/new"]);
+    assert_eq!(list_descendants(&mut harness, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/e", "/t/new"]);
 }
 
 #[test]
 fn a_large_subtree_is_removed_entirely_or_not_at_all() {
-    let (mut bench, mut client) = stage();
-    let paths: Vec<String> = (0..3000).map(|nth| format!("/t/a/x/{nth}")).collect();
-    let creations: Vec<_> = paths.iter().map(|path| (op::CREATE, create(path))).collect();
-    assert_eq!(client.call(&mut bench, op::MULTI, &multi(&creations)).err, 0);
-    let mut watcher = Client::new(&mut bench);
-    watcher.call(&mut bench, op::EXISTS, &read("/t/a/x/7", true));
+    let (mut harness, mut client) = setup();
+    let paths: Vec<String> = (0..3000).map(|index| format!("/t/a/x/{index}")).collect();
+    let creations: Vec<_> = paths.iter().map(|path| (op::CREATE, create_record(path))).collect();
+    assert_eq!(client.call(&mut harness, op::MULTI, &multi_record(&creations)).err, 0);
+    let mut watcher = Client::new(&mut harness);
+    watcher.call(&mut harness, op::EXISTS, &read_record("/t/a/x/7", true));
 
-    let removal = (op::REMOVE_RECURSIVE, number("/t", 3005));
-    client.call(&mut bench, op::MULTI, &multi(&[removal.clone(), (op::CHECK, number("/none", -1))]));
-    assert_eq!(client.call(&mut bench, op::REMOVE_RECURSIVE, &number("/t", 3004)).err, code::NOT_EMPTY);
-    assert_eq!((below(&mut bench, &mut client, "/t").len(), watcher.hear(&mut bench)), (3004, vec![]));
+    let removal = (op::REMOVE_RECURSIVE, path_and_int("/t", 3005));
+    client.call(
+        &mut harness,
+        op::MULTI,
+        &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]),
+    );
+    assert_eq!(
+        client.call(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err,
+        code::NOT_EMPTY
+    );
+    assert_eq!(
+        (list_descendants(&mut harness, &mut client, "/t").len(), watcher.receive(&mut harness)),
+        (3004, vec![])
+    );
 
-    let reply = client.call(&mut bench, op::MULTI, &multi(&[removal, (op::CREATE, create("/t"))]));
-    assert_eq!(header(&mut Reader::new(&reply.body)), (op::REMOVE_RECURSIVE, code::OK));
-    assert_eq!(events(&watcher.hear(&mut bench)), [(reply.zxid, 2, "/t/a/x/7".into())]);
-    assert!(below(&mut bench, &mut client, "/t").is_empty());
-    assert_eq!(client.call(&mut bench, op::EXISTS, &read("/t-", false)).err, 0);
-    // The session's ephemeral znode went with the subtree, so its end must not delete this one.
-    watcher.call(&mut bench, op::CREATE, &create("/t/e"));
-    client.call(&mut bench, op::CLOSE_SESSION, &[]);
-    assert_eq!(below(&mut bench, &mut watcher, "/t"), ["/t/e"]);
+    let reply =
+        client.call(&mut harness, op::MULTI, &multi_record(&[removal, (op::CREATE, create_record("/t"))]));
+    assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::REMOVE_RECURSIVE, code::OK));
+    assert_eq!(watch_events(&watcher.receive(&mut harness)), [(reply.zxid, 2, "/t/a/x/7".into())]);
+    assert!(list_descendants(&mut harness, &mut client, "/t").is_empty());
+    assert_eq!(client.call(&mut harness, op::EXISTS, &read_record("/t-", false)).err, 0);
+    // The session's ephemeral `/t/e` was deleted with the subtree, so closing the session must not delete the new `/t/e`.
+    watcher.call(&mut harness, op::CREATE, &create_record("/t/e"));
+    client.call(&mut harness, op::CLOSE_SESSION, &[]);
+    assert_eq!(list_descendants(&mut harness, &mut watcher, "/t"), ["/t/e"]);
 }
 
 #[test]
 fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
-    let (mut bench, mut keeper) = stage();
-    let (mut plain, mut writer) = (Client::new(&mut bench), Client::new(&mut bench));
-    let reads = multi(&[
-        (op::GET_DATA, read("/none", true)),
-        (op::EXISTS, read("/later", true)),
-        (op::FILTERED_LIST, [read("/t/b", true), vec![0]].concat()),
-        (op::GET_DATA, read("/t/a", true)),
+    let (mut harness, mut keeper) = setup();
+    let (mut zk_client, mut writer) = (Client::new(&mut harness), Client::new(&mut harness));
+    let reads = multi_record(&[
+        (op::GET_DATA, read_record("/none", true)),
+        (op::EXISTS, read_record("/later", true)),
+        (op::FILTERED_LIST, [read_record("/t/b", true), vec![0]].concat()),
+        (op::GET_DATA, read_record("/t/a", true)),
     ]);
-    let reply = keeper.call(&mut bench, op::MULTI_READ, &reads);
+    let reply = keeper.call(&mut harness, op::MULTI_READ, &reads);
     let mut body = Reader::new(&reply.body);
-    let headers = [(); 3].map(|()| header(&mut body));
+    let headers = [(); 3].map(|()| read_multi_header(&mut body));
     assert_eq!(headers, [(op::GET_DATA, code::NO_NODE), (op::EXISTS, code::NO_NODE), (op::FILTERED_LIST, 0)]);
-    let reply = plain.call(&mut bench, op::MULTI_READ, &reads);
-    assert_eq!(header(&mut Reader::new(&reply.body)), (op::ERROR, code::NO_NODE));
+    let reply = zk_client.call(&mut harness, op::MULTI_READ, &reads);
+    assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::ERROR, code::NO_NODE));
 
     for path in ["/none", "/later", "/t/b/c"] {
-        writer.call(&mut bench, op::CREATE, &create(path));
+        writer.call(&mut harness, op::CREATE, &create_record(path));
     }
-    writer.call(&mut bench, op::SET_DATA, &set("/t/a"));
-    let paths: Vec<String> = events(&keeper.hear(&mut bench)).into_iter().map(|event| event.2).collect();
+    writer.call(&mut harness, op::SET_DATA, &set_record("/t/a"));
+    let paths: Vec<String> =
+        watch_events(&keeper.receive(&mut harness)).into_iter().map(|event| event.2).collect();
     assert_eq!(paths, ["/later", "/t/b", "/t/a"]);
-    assert_eq!(plain.hear(&mut bench), []);
+    assert_eq!(zk_client.receive(&mut harness), []);
 }
 
 #[test]
 fn a_write_waits_for_only_one_of_many_recursive_removals() {
-    let (mut bench, mut writer) = stage();
-    let mut others = [(); 3].map(|()| Client::new(&mut bench));
-    let before = bench.tree.zxid() as i64;
-    let undone = multi(&[(op::REMOVE_RECURSIVE, number("/t", 100)), (op::CHECK, number("/none", -1))]);
-    for other in &mut others {
-        other.send(&mut bench, op::MULTI, &undone);
-        other.send(&mut bench, op::REMOVE_RECURSIVE, &number("/t", 2));
-        other.send(&mut bench, op::CREATE, &create("/zookeeper/quota/t/zookeeper_stats"));
-        other.send(&mut bench, op::EXISTS, &read("/t", false));
+    let (mut harness, mut writer) = setup();
+    let mut removers = [(); 3].map(|()| Client::new(&mut harness));
+    let zxid_before = harness.tree.zxid() as i64;
+    let failing_multi = multi_record(&[
+        (op::REMOVE_RECURSIVE, path_and_int("/t", 100)),
+        (op::CHECK, path_and_int("/none", -1)),
+    ]);
+    for remover in &mut removers {
+        remover.send(&mut harness, op::MULTI, &failing_multi);
+        remover.send(&mut harness, op::REMOVE_RECURSIVE, &path_and_int("/t", 2));
+        remover.send(&mut harness, op::CREATE, &create_record("/zookeeper/quota/t/zookeeper_stats"));
+        remover.send(&mut harness, op::EXISTS, &read_record("/t", false));
     }
-    bench.end(others[0].conn);
-    assert_eq!(writer.call(&mut bench, op::CREATE, &create("/w")).zxid, before + 2);
+    harness.disconnect(removers[0].conn);
+    assert_eq!(writer.call(&mut harness, op::CREATE, &create_record("/w")).zxid, zxid_before + 2);
     for _ in 0..10 {
-        bench.go_on();
-        bench.settle();
+        harness.run_background_turn();
+        harness.run_until_idle();
     }
-    for other in &others[1..] {
-        let errors: Vec<i32> = other.hear(&mut bench).iter().map(|frame| frame.err).collect();
+    for remover in &removers[1..] {
+        let errors: Vec<i32> = remover.receive(&mut harness).iter().map(|frame| frame.err).collect();
         assert_eq!(errors, [code::OK, code::NOT_EMPTY, code::NO_NODE, code::OK]);
     }
 }

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use md5::{Digest, Md5};
 use quorate_doors::zk::sasl::Users;
-use quorate_doors::zk::{Board, Config};
+use quorate_doors::zk::{Config, ServerStats};
 use quorate_realms::tree::acl::{Scheme, perm};
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::bench::Bench;
-use super::talks::{Client, Frame, frames, path, read};
+use super::harness::Harness;
+use super::requests::{Client, Frame, parse_frames, path_record, read_record};
 
-fn bench(config: Config) -> Bench {
-    let mut bench = Bench::beside(config, Arc::new(Board::new(1)), 0);
+fn harness(config: Config) -> Harness {
+    let mut harness = Harness::with_shared_stats(config, Arc::new(ServerStats::new(1)), 0);
     let users = [("chris", "secret"), ("jürgen", "paß"), ("super", "all")];
     let users = users.map(|(user, password)| (user.to_owned(), password.to_owned()));
-    bench.door.admit(Some(Arc::new(Users::new(users.into(), || 7))));
-    bench
+    harness.door.set_sasl_users(Some(Arc::new(Users::new(users.into(), || 7))));
+    harness
 }
 
 fn md5(bytes: &[u8]) -> String {
@@ -25,98 +25,103 @@ fn md5(bytes: &[u8]) -> String {
 }
 
 /// Builds an RFC 2831 response with the realm and service names of ZooKeeper clients.
-fn response(user: &str, password: &str, nonce: &str, authzid: Option<&str>) -> String {
+fn digest_response(user: &str, password: &str, nonce: &str, authzid: Option<&str>) -> String {
     let secret: Vec<u8> = format!("{user}:zk-sasl-md5:{password}").chars().map(|char| char as u8).collect();
-    let mut first = Md5::digest(&secret).to_vec();
-    first.extend(format!(":{nonce}:abc").bytes());
-    first.extend(authzid.iter().flat_map(|id| format!(":{id}").into_bytes()));
-    let second = md5(b"AUTHENTICATE:zookeeper/zk-sasl-md5");
-    let proof = md5(format!("{}:{nonce}:00000001:abc:auth:{second}", md5(&first)).as_bytes());
+    let mut a1 = Md5::digest(&secret).to_vec();
+    a1.extend(format!(":{nonce}:abc").bytes());
+    a1.extend(authzid.iter().flat_map(|id| format!(":{id}").into_bytes()));
+    let a2_hash = md5(b"AUTHENTICATE:zookeeper/zk-sasl-md5");
+    let digest = md5(format!("{}:{nonce}:00000001:abc:auth:{a2_hash}", md5(&a1)).as_bytes());
     let authzid = authzid.map_or(String::new(), |id| format!(",authzid=\"{id}\""));
     format!(
         "charset=utf-8,username=\"{user}\",realm=\"zk-sasl-md5\",nonce=\"{nonce}\",nc=00000001,cnonce=\"abc\",\
-         digest-uri=\"zookeeper/zk-sasl-md5\",maxbuf=65536,response={proof},qop=auth{authzid}"
+         digest-uri=\"zookeeper/zk-sasl-md5\",maxbuf=65536,response={digest},qop=auth{authzid}"
     )
 }
 
-fn token(reply: &Frame) -> Option<String> {
+fn sasl_token(reply: &Frame) -> Option<String> {
     let token = Reader::new(&reply.body).bytes().unwrap();
     token.map(|token| String::from_utf8(token.to_vec()).unwrap())
 }
 
-/// Runs both steps of a login and returns the last reply. `with` builds the response from the challenge's nonce.
-fn login(client: &mut Client, bench: &mut Bench, with: impl FnOnce(&str) -> String) -> Frame {
-    let challenge = token(&client.call(bench, op::SASL, &path(""))).unwrap();
+/// Runs both steps of a login and returns the last reply. `build_response` builds the response from the challenge's nonce.
+fn login(client: &mut Client, harness: &mut Harness, build_response: impl FnOnce(&str) -> String) -> Frame {
+    let challenge = sasl_token(&client.call(harness, op::SASL, &path_record(""))).unwrap();
     assert!(challenge.starts_with("realm=\"zk-sasl-md5\",nonce=\""), "{challenge}");
     let nonce = challenge.split('"').nth(3).unwrap();
-    let xid = client.send(bench, op::SASL, &path(&with(nonce)));
-    let reply = client.hear(bench).pop().unwrap();
+    let xid = client.send(harness, op::SASL, &path_record(&build_response(nonce)));
+    let reply = client.receive(harness).pop().unwrap();
     assert_eq!((reply.xid, reply.zxid), (xid, 0));
     reply
 }
 
 #[test]
 fn a_login_needs_the_right_password() {
-    let mut bench = bench(Config::default());
+    let mut harness = harness(Config::default());
     for (user, password, authzid) in [("chris", "secret", None), ("jürgen", "paß", Some("jürgen"))] {
-        let mut client = Client::new(&mut bench);
-        let reply = login(&mut client, &mut bench, |nonce| response(user, password, nonce, authzid));
-        assert!(reply.err == 0 && token(&reply).unwrap().starts_with("rspauth="), "{reply:?}");
-        let who = client.call(&mut bench, op::WHO_AM_I, &[]).body;
-        assert!(who.ends_with(&[&path("sasl")[..], &path(user)].concat()), "{who:?}");
+        let mut client = Client::new(&mut harness);
+        let reply = login(&mut client, &mut harness, |nonce| digest_response(user, password, nonce, authzid));
+        assert!(reply.err == 0 && sasl_token(&reply).unwrap().starts_with("rspauth="), "{reply:?}");
+        let identities = client.call(&mut harness, op::WHO_AM_I, &[]).body;
+        assert!(
+            identities.ends_with(&[&path_record("sasl")[..], &path_record(user)].concat()),
+            "{identities:?}"
+        );
     }
-    type Change = fn(String) -> String;
-    let wrong: [(&str, &str, Change); 6] = [
-        ("chris", "no", |said| said),
-        ("eve", "", |said| said),
-        ("chris", "secret", |said| said.replace("qop=auth", "qop=auth-int")),
-        ("chris", "secret", |said| said.replace("zookeeper/", "imap/")),
-        ("chris", "secret", |said| said.replace("nonce=\"", "nonce=\"0")),
-        ("chris", "secret", |said| said + ",,"),
+    type Mutation = fn(String) -> String;
+    let bad_logins: [(&str, &str, Mutation); 6] = [
+        ("chris", "no", |response| response),
+        ("eve", "", |response| response),
+        ("chris", "secret", |response| response.replace("qop=auth", "qop=auth-int")),
+        ("chris", "secret", |response| response.replace("zookeeper/", "imap/")),
+        ("chris", "secret", |response| response.replace("nonce=\"", "nonce=\"0")),
+        ("chris", "secret", |response| response + ",,"),
     ];
-    for (user, password, change) in wrong {
-        let mut client = Client::new(&mut bench);
-        let reply = login(&mut client, &mut bench, |nonce| change(response(user, password, nonce, None)));
-        assert_eq!((reply.err, token(&reply)), (code::AUTH_FAILED, None), "{user}");
-        assert!(bench.take(client.conn).1, "the connection ends");
+    for (user, password, mutate) in bad_logins {
+        let mut client = Client::new(&mut harness);
+        let reply =
+            login(&mut client, &mut harness, |nonce| mutate(digest_response(user, password, nonce, None)));
+        assert_eq!((reply.err, sasl_token(&reply)), (code::AUTH_FAILED, None), "{user}");
+        assert!(harness.take_output(client.conn).1, "the connection ends");
     }
 }
 
 #[test]
 fn an_acl_can_name_a_sasl_user() {
-    let mut bench = bench(Config { sasl_super: Some("jürgen".into()), ..Config::default() });
-    let mut chris = Client::new(&mut bench);
-    login(&mut chris, &mut bench, |nonce| response("chris", "secret", nonce, None));
-    let mut record = path("/his");
+    let mut harness = harness(Config { sasl_super: Some("jürgen".into()), ..Config::default() });
+    let mut chris = Client::new(&mut harness);
+    login(&mut chris, &mut harness, |nonce| digest_response("chris", "secret", nonce, None));
+    let mut record = path_record("/his");
     record.put_bytes(b"");
     record.put_i32(1);
     record.put_i32(perm::ALL);
     [&b"sasl"[..], b"chris"].iter().for_each(|text| record.put_bytes(text));
     record.put_i32(0);
-    assert_eq!(chris.call(&mut bench, op::CREATE, &record).err, 0);
-    let mut stranger = Client::new(&mut bench);
-    assert_eq!(stranger.call(&mut bench, op::GET_DATA, &read("/his", false)).err, code::NO_AUTH);
+    assert_eq!(chris.call(&mut harness, op::CREATE, &record).err, 0);
+    let mut anonymous = Client::new(&mut harness);
+    assert_eq!(anonymous.call(&mut harness, op::GET_DATA, &read_record("/his", false)).err, code::NO_AUTH);
     for (user, password) in [("chris", "secret"), ("super", "all"), ("jürgen", "paß")] {
-        let mut client = Client::new(&mut bench);
-        login(&mut client, &mut bench, |nonce| response(user, password, nonce, None));
-        assert_eq!(client.call(&mut bench, op::GET_DATA, &read("/his", false)).err, 0, "{user}");
+        let mut client = Client::new(&mut harness);
+        login(&mut client, &mut harness, |nonce| digest_response(user, password, nonce, None));
+        assert_eq!(client.call(&mut harness, op::GET_DATA, &read_record("/his", false)).err, 0, "{user}");
     }
 }
 
 #[test]
-fn requests_are_refused_until_the_required_authentication() {
-    let mut bench = bench(Config { demanded: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
-    for (code, record) in [(op::PING, vec![]), (op::EXISTS, read("/", false)), (99, vec![])] {
-        let mut client = Client::new(&mut bench);
-        client.send(&mut bench, code, &record);
-        let (heard, ends) = bench.take(client.conn);
-        let refused = frames(&heard).pop().unwrap();
-        assert_eq!((refused.err, refused.zxid, refused.body.len(), ends), (code::AUTH_REQUIRED, 0, 0, true));
+fn requests_are_rejected_until_the_client_authenticates() {
+    let mut harness =
+        harness(Config { required_schemes: vec![Scheme::Sasl, Scheme::Digest], ..Config::default() });
+    for (code, record) in [(op::PING, vec![]), (op::EXISTS, read_record("/", false)), (99, vec![])] {
+        let mut client = Client::new(&mut harness);
+        client.send(&mut harness, code, &record);
+        let (output, is_closing) = harness.take_output(client.conn);
+        let reply = parse_frames(&output).pop().unwrap();
+        assert_eq!((reply.err, reply.zxid, reply.body.len(), is_closing), (code::AUTH_REQUIRED, 0, 0, true));
     }
-    let mut client = Client::new(&mut bench);
-    login(&mut client, &mut bench, |nonce| response("chris", "secret", nonce, None));
-    assert_eq!(client.call(&mut bench, op::EXISTS, &read("/", false)).err, 0);
-    let mut client = Client::new(&mut bench);
-    let reply = login(&mut client, &mut bench, |nonce| response("chris", "no", nonce, None));
+    let mut client = Client::new(&mut harness);
+    login(&mut client, &mut harness, |nonce| digest_response("chris", "secret", nonce, None));
+    assert_eq!(client.call(&mut harness, op::EXISTS, &read_record("/", false)).err, 0);
+    let mut client = Client::new(&mut harness);
+    let reply = login(&mut client, &mut harness, |nonce| digest_response("chris", "no", nonce, None));
     assert_eq!(reply.err, code::AUTH_REQUIRED);
 }

@@ -6,37 +6,37 @@ use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_state::{Command, Envelope, RealmId};
 
-use super::bench::Bench;
-use super::talks::{Client, path, read};
+use super::harness::Harness;
+use super::requests::{Client, path_record, read_record};
 
-const TWO: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\n";
-const THREE: &str =
+const TWO_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\n";
+const THREE_MEMBERS: &str =
     "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.4=d:1:1:participant\n";
 
-fn bench() -> Bench {
+fn harness() -> Harness {
     let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".to_owned());
-    let mut bench = Bench::new(Config { reconfig: true, super_digest, ..Config::default() });
-    show(&mut bench, TWO);
-    bench
+    let mut harness = Harness::new(Config { reconfig: true, super_digest, ..Config::default() });
+    apply_config(&mut harness, TWO_MEMBERS);
+    harness
 }
 
 /// Applies the leader's command that updates `/zookeeper/config`.
-fn show(bench: &mut Bench, text: &str) {
+fn apply_config(harness: &mut Harness, text: &str) {
     let envelope = Envelope { realm: RealmId::Tree as u8, kind: kind::CONFIG, ..Envelope::default() };
-    bench.command(&Command { envelope, payload: text.as_bytes() });
+    harness.apply_command(&Command { envelope, payload: text.as_bytes() });
 }
 
-fn boss(bench: &mut Bench) -> Client {
-    let mut client = Client::new(bench);
+fn super_client(harness: &mut Harness) -> Client {
+    let mut client = Client::new(harness);
     let mut auth = vec![0; 4];
     auth.put_bytes(b"digest");
     auth.put_bytes(b"super:test");
-    assert_eq!(client.call(bench, op::AUTH, &auth).err, 0);
+    assert_eq!(client.call(harness, op::AUTH, &auth).err, 0);
     client
 }
 
-fn joins() -> Vec<u8> {
-    let mut record = path("server.4=d:1:2;3");
+fn join_record() -> Vec<u8> {
+    let mut record = path_record("server.4=d:1:2;3");
     record.put_nullable(None);
     record.put_nullable(None);
     record.put_i64(-1);
@@ -45,45 +45,50 @@ fn joins() -> Vec<u8> {
 
 #[test]
 fn the_reply_contains_the_updated_configuration() {
-    let mut bench = bench();
-    let mut client = boss(&mut bench);
-    let xid = client.send(&mut bench, op::RECONFIG, &joins());
-    let behind = client.send(&mut bench, op::GET_DATA, &read("/zookeeper/config", false));
-    bench.settle();
-    let MemberChange::Become { from, to } = bench.leader_says(Verdict::Done) else { panic!() };
+    let mut harness = harness();
+    let mut client = super_client(&mut harness);
+    let xid = client.send(&mut harness, op::RECONFIG, &join_record());
+    let read_xid = client.send(&mut harness, op::GET_DATA, &read_record("/zookeeper/config", false));
+    harness.run_until_idle();
+    let MemberChange::Reconfigure { from, to } = harness.complete_member_change(Verdict::Done) else {
+        panic!()
+    };
     assert_eq!((from.len(), to.len(), to[2].node), (2, 3, NodeId(4)));
-    bench.settle();
-    assert!(client.hear(&mut bench).is_empty(), "the state does not show it yet");
-    show(&mut bench, THREE);
-    bench.settle();
-    let heard = client.hear(&mut bench);
-    assert_eq!(heard.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(), [(xid, 0), (behind, 0)]);
-    let data = Reader::new(&heard[0].body).bytes().unwrap().unwrap();
-    assert!(data.starts_with(THREE.as_bytes()) && heard[0].body == heard[1].body);
+    harness.run_until_idle();
+    assert!(client.receive(&mut harness).is_empty(), "the state does not show it yet");
+    apply_config(&mut harness, THREE_MEMBERS);
+    harness.run_until_idle();
+    let replies = client.receive(&mut harness);
+    assert_eq!(
+        replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(),
+        [(xid, 0), (read_xid, 0)]
+    );
+    let data = Reader::new(&replies[0].body).bytes().unwrap().unwrap();
+    assert!(data.starts_with(THREE_MEMBERS.as_bytes()) && replies[0].body == replies[1].body);
 }
 
 #[test]
 fn a_change_that_does_not_complete_returns_an_error() {
-    let mut bench = bench();
-    let mut client = boss(&mut bench);
-    client.send(&mut bench, op::RECONFIG, &joins());
-    bench.settle();
-    bench.leader_says(Verdict::Done);
-    bench.settle();
-    assert!(!bench.go_on());
-    bench.set_now(Nanos::from_millis(5_000));
-    assert!(bench.go_on());
-    bench.settle();
-    assert_eq!(client.hear(&mut bench)[0].err, code::NEW_CONFIG_NO_QUORUM);
-    assert_eq!(client.call(&mut bench, op::EXISTS, &read("/", false)).err, 0, "and goes on");
+    let mut harness = harness();
+    let mut client = super_client(&mut harness);
+    client.send(&mut harness, op::RECONFIG, &join_record());
+    harness.run_until_idle();
+    harness.complete_member_change(Verdict::Done);
+    harness.run_until_idle();
+    assert!(!harness.run_background_turn());
+    harness.set_now(Nanos::from_millis(5_000));
+    assert!(harness.run_background_turn());
+    harness.run_until_idle();
+    assert_eq!(client.receive(&mut harness)[0].err, code::NEW_CONFIG_NO_QUORUM);
+    assert_eq!(client.call(&mut harness, op::EXISTS, &read_record("/", false)).err, 0, "and goes on");
 }
 
 #[test]
 fn changing_the_configuration_requires_permission() {
-    let mut bench = bench();
-    let mut client = Client::new(&mut bench);
-    assert_eq!(client.call(&mut bench, op::RECONFIG, &joins()).err, code::NO_AUTH);
-    let mut off = Bench::new(Config::default());
-    let mut client = boss(&mut off);
-    assert_eq!(client.call(&mut off, op::RECONFIG, &joins()).err, code::RECONFIG_DISABLED);
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    assert_eq!(client.call(&mut harness, op::RECONFIG, &join_record()).err, code::NO_AUTH);
+    let mut disabled = Harness::new(Config::default());
+    let mut client = super_client(&mut disabled);
+    assert_eq!(client.call(&mut disabled, op::RECONFIG, &join_record()).err, code::RECONFIG_DISABLED);
 }

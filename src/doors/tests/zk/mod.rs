@@ -1,14 +1,14 @@
 //! Byte-level tests of the ZooKeeper door with a real tree, but without a log.
 
-mod bad;
-mod bench;
 mod golden;
+mod harness;
 mod keeper;
-mod locals;
+mod local_sessions;
 mod logins;
-mod long;
+mod long_reads;
+mod malformed;
 mod members;
 mod passwords;
+mod permissions;
 mod precheck;
-mod rights;
-mod talks;
+mod requests;

@@ -1,10 +1,10 @@
-//! Input of clients: it is offered to the session frame by frame, and kept when the session does not want more.
+//! Passes client input to the session frame by frame, and buffers the input that the session cannot accept yet.
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, work};
-use quorate_doors::{Doors, PendingRequests, Stop, Taken};
+use quorate_doors::{Consumed, Doors, PendingRequests, StopReason};
 
-use super::{Connections, Held, find};
+use super::{Connections, InputBlock, find};
 
 impl Connections {
     pub(in crate::edge) fn on_bytes(
@@ -16,102 +16,115 @@ impl Connections {
     ) {
         self.counters.bytes_in.add(bytes.len() as u64);
         let Some(connection) = find(&mut self.slots, conn) else { return };
-        if connection.link.closing.is_some() {
+        if connection.link.close_reason.is_some() {
             return;
         }
-        if connection.held == Held::No {
-            self.feed(doors, conn, bytes, net);
+        if connection.input_block == InputBlock::Unblocked {
+            self.process_input(doors, conn, bytes, net);
         } else {
-            keep(&mut connection.inbox, bytes, &mut self.pending);
-            self.pause(conn, true, net);
+            append_input(&mut connection.input, bytes, &mut self.pending);
+            self.set_paused(conn, true, net);
         }
-        // Much input can arrive between two turns, and it can grow when it is parsed.
-        self.measure(doors, conn, net);
-        self.make_room(doors, net);
+        // Check memory now, because a lot of input can arrive between two turns, and parsing can expand it.
+        self.update_usage(doors, conn, net);
+        self.enforce_memory_limit(doors, net);
     }
 
-    /// Offers the session the kept input and then `rest`, as far as it wants them.
-    fn feed(&mut self, doors: &mut Doors, conn: ConnId, mut rest: &[u8], net: &mut impl Net) {
+    /// Passes the buffered input and then `rest` to the session, and buffers whatever it does not consume.
+    fn process_input(&mut self, doors: &mut Doors, conn: ConnId, mut rest: &[u8], net: &mut impl Net) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
-        connection.held = Held::No;
-        let mut inbox = std::mem::take(&mut connection.inbox);
-        let mut need = connection.need;
-        // First complete the frame whose beginning is kept: copy only its missing bytes, not all new input.
-        while !inbox.is_empty() {
-            let missing = need.saturating_sub(inbox.len());
+        connection.input_block = InputBlock::Unblocked;
+        let mut input = std::mem::take(&mut connection.input);
+        let mut needed_bytes = connection.needed_bytes;
+        // First complete the partially buffered frame. Copy only its missing bytes, not all of the new input.
+        while !input.is_empty() {
+            let missing = needed_bytes.saturating_sub(input.len());
             if missing > rest.len() {
-                keep(&mut inbox, rest, &mut self.pending);
-                return self.set_aside(conn, inbox, need, Held::No, net);
+                append_input(&mut input, rest, &mut self.pending);
+                return self.store_input(conn, input, needed_bytes, InputBlock::Unblocked, net);
             }
-            // A session that asks for one more byte does not know how many it needs. If it were called after each byte, it would
-            // parse the whole input each time.
-            let more = if missing == 1 { inbox.len().min(rest.len()) } else { missing };
-            inbox.extend_from_slice(&rest[..more]);
-            rest = &rest[more..];
-            let Some(taken) = self.offer(doors, conn, &inbox) else { return };
-            inbox.drain(..taken.bytes);
-            if let Some(held) = self.holds(conn, taken.stop) {
-                keep(&mut inbox, rest, &mut self.pending);
-                return self.set_aside(conn, inbox, 1, held, net);
+            // A session that requests one more byte does not know the frame's length. Double the buffered input, because a call
+            // per byte would reparse the whole input each time.
+            let copy_len = if missing == 1 { input.len().min(rest.len()) } else { missing };
+            input.extend_from_slice(&rest[..copy_len]);
+            rest = &rest[copy_len..];
+            let Some(consumed) = self.offer_to_session(doors, conn, &input) else { return };
+            input.drain(..consumed.bytes);
+            if let Some(input_block) = self.block_reason(conn, consumed.stop) {
+                append_input(&mut input, rest, &mut self.pending);
+                return self.store_input(conn, input, 1, input_block, net);
             }
-            need = frame_of(taken.stop, inbox.len());
+            needed_bytes = needed_frame_len(consumed.stop, input.len());
         }
-        self.pending.give_back(inbox);
-        let (mut left, mut held) = (rest, None);
+        self.pending.recycle_buffer(input);
+        let (mut remaining, mut input_block) = (rest, None);
         if !rest.is_empty() {
-            let Some(taken) = self.offer(doors, conn, rest) else { return };
-            left = &rest[taken.bytes..];
-            held = self.holds(conn, taken.stop);
-            need = if held.is_some() { 1 } else { frame_of(taken.stop, left.len()) };
+            let Some(consumed) = self.offer_to_session(doors, conn, rest) else { return };
+            remaining = &rest[consumed.bytes..];
+            input_block = self.block_reason(conn, consumed.stop);
+            needed_bytes =
+                if input_block.is_some() { 1 } else { needed_frame_len(consumed.stop, remaining.len()) };
         }
-        if left.is_empty() && held.is_none() {
-            return self.set_aside(conn, Vec::new(), 1, Held::No, net);
+        if remaining.is_empty() && input_block.is_none() {
+            return self.store_input(conn, Vec::new(), 1, InputBlock::Unblocked, net);
         }
-        let mut inbox = Vec::new();
-        keep(&mut inbox, left, &mut self.pending);
-        self.set_aside(conn, inbox, need, held.unwrap_or(Held::No), net);
+        let mut input = Vec::new();
+        append_input(&mut input, remaining, &mut self.pending);
+        self.store_input(conn, input, needed_bytes, input_block.unwrap_or(InputBlock::Unblocked), net);
     }
 
-    /// Returns `None` if the session is closing and wants no more input.
-    fn offer(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Taken> {
-        let taken = self.with(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
+    /// Returns `None` if the connection is closing or gone.
+    fn offer_to_session(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Consumed> {
+        let consumed = self.with_session(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
         let connection = find(&mut self.slots, conn)?;
-        assert!(taken.bytes <= bytes.len(), "a session consumed more bytes than it received");
-        if connection.link.closing.is_some() { None } else { Some(taken) }
+        assert!(consumed.bytes <= bytes.len(), "a session consumed more bytes than it received");
+        if connection.link.close_reason.is_some() { None } else { Some(consumed) }
     }
 
-    /// Whether the rest of the input has to be kept for now.
-    fn holds(&mut self, conn: ConnId, stop: Stop) -> Option<Held> {
+    /// Returns the reason why the remaining input must stay buffered, if any.
+    fn block_reason(&mut self, conn: ConnId, stop: StopReason) -> Option<InputBlock> {
         let connection = find(&mut self.slots, conn)?;
         match stop {
-            Stop::Session => Some(Held::Session),
-            Stop::Permits => Some(Held::Permits),
-            Stop::Frame(_) if connection.link.unsent() + connection.sending > self.limits.out_high_bytes => {
-                Some(Held::Output)
+            StopReason::SessionBusy => Some(InputBlock::Session),
+            StopReason::NoPermits => Some(InputBlock::Permits),
+            StopReason::NeedBytes(_)
+                if connection.link.unsent_bytes() + connection.sending_bytes
+                    > self.limits.output_high_water_bytes =>
+            {
+                Some(InputBlock::Output)
             }
-            Stop::Frame(_) => None,
+            StopReason::NeedBytes(_) => None,
         }
     }
 
-    fn set_aside(&mut self, conn: ConnId, inbox: Vec<u8>, need: usize, held: Held, net: &mut impl Net) {
+    fn store_input(
+        &mut self,
+        conn: ConnId,
+        input: Vec<u8>,
+        needed_bytes: usize,
+        input_block: InputBlock,
+        net: &mut impl Net,
+    ) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
-        let is_empty = inbox.is_empty();
-        (connection.inbox, connection.need, connection.held) = (inbox, need, held);
-        self.note_pending_output(conn);
-        match held {
-            Held::No => return self.pause(conn, false, net),
-            Held::Permits => {
+        let is_empty = input.is_empty();
+        (connection.input, connection.needed_bytes, connection.input_block) =
+            (input, needed_bytes, input_block);
+        self.update_send_blocked(conn);
+        match input_block {
+            InputBlock::Unblocked => return self.set_paused(conn, false, net),
+            InputBlock::Permits => {
                 self.counters.parked.add(1);
                 self.parked.push_back(conn);
             }
-            // The session waits for the log, during a handshake. Its client usually waits, too: pause only if it sends more.
-            Held::Session if is_empty => return,
-            Held::Session | Held::Output => {}
+            // The session is waiting for a commit during a handshake. The client usually waits too, so pause only if it sends
+            // more.
+            InputBlock::Session if is_empty => return,
+            InputBlock::Session | InputBlock::Output => {}
         }
-        self.pause(conn, true, net);
+        self.set_paused(conn, true, net);
     }
 
-    fn pause(&mut self, conn: ConnId, paused: bool, net: &mut impl Net) {
+    fn set_paused(&mut self, conn: ConnId, paused: bool, net: &mut impl Net) {
         if let Some(connection) = find(&mut self.slots, conn)
             && connection.paused != paused
         {
@@ -120,60 +133,63 @@ impl Connections {
         }
     }
 
-    /// Offers kept input again, if the reason for keeping it is gone. Returns true if connections wait only for the next turn.
+    /// Retries input that may no longer be blocked. Returns true if parked connections can proceed in the next turn.
     pub(in crate::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) -> bool {
         let mut retry = std::mem::take(&mut self.retry);
         for conn in retry.drain(..) {
             let Some(connection) = find(&mut self.slots, conn) else { continue };
             connection.is_retrying = false;
-            if connection.link.closing.is_none() && matches!(connection.held, Held::Session | Held::Output) {
-                self.feed(doors, conn, &[], net);
+            if connection.link.close_reason.is_none()
+                && matches!(connection.input_block, InputBlock::Session | InputBlock::Output)
+            {
+                self.process_input(doors, conn, &[], net);
             }
         }
-        // Feeding may have added some of them again: those wait for the next turn.
+        // Connections that `process_input` added to `retry` again wait for the next turn.
         retry.append(&mut self.retry);
         self.retry = retry;
         // Each waiting connection is called at most once per turn.
-        let end = self.work + work::TURN;
+        let work_limit = self.work + work::TURN_BUDGET;
         for _ in 0..self.parked.len() {
-            if !self.pending.admits() || self.work >= end {
+            if !self.pending.can_admit() || self.work >= work_limit {
                 break;
             }
             let Some(conn) = self.parked.pop_front() else { break };
             let Some(connection) = find(&mut self.slots, conn) else { continue };
-            if !self.pending.admits_from(&connection.link) {
+            if !self.pending.can_admit_from(&connection.link) {
                 self.parked.push_back(conn);
             } else if std::mem::take(&mut connection.is_parked) {
-                self.with(conn, |session, cx| doors.on_alarm(session, cx));
-            } else if connection.held == Held::Permits {
-                self.feed(doors, conn, &[], net);
+                self.with_session(conn, |session, cx| doors.on_alarm(session, cx));
+            } else if connection.input_block == InputBlock::Permits {
+                self.process_input(doors, conn, &[], net);
             }
         }
         let is_admitted = |conn: &ConnId| {
-            find(&mut self.slots, *conn).is_some_and(|connection| self.pending.admits_from(&connection.link))
+            find(&mut self.slots, *conn)
+                .is_some_and(|connection| self.pending.can_admit_from(&connection.link))
         };
-        self.pending.admits() && self.parked.iter().any(is_admitted)
+        self.pending.can_admit() && self.parked.iter().any(is_admitted)
     }
 }
 
-/// Appends to an inbox. Its memory is allocated only now.
-fn keep(inbox: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests) {
+/// Appends to an input buffer, which is allocated on first use.
+fn append_input(input: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests) {
     if bytes.is_empty() {
         return;
     }
-    if inbox.capacity() == 0 {
-        *inbox = pending.pooled();
+    if input.capacity() == 0 {
+        *input = pending.take_buffer();
     }
-    inbox.extend_from_slice(bytes);
+    input.extend_from_slice(bytes);
 }
 
-/// Returns how many bytes the first frame needs. It must be more than there are, or the session would be called forever.
-fn frame_of(stop: Stop, there: usize) -> usize {
+/// Returns the bytes that the first frame needs. The result must exceed `available`, or the session would be called forever.
+fn needed_frame_len(stop: StopReason, available: usize) -> usize {
     match stop {
-        Stop::Frame(need) => {
-            assert!(need > there, "a session waits for {need} bytes and has {there}");
-            need
+        StopReason::NeedBytes(needed_bytes) => {
+            assert!(needed_bytes > available, "a session waits for {needed_bytes} bytes and has {available}");
+            needed_bytes
         }
-        Stop::Permits | Stop::Session => unreachable!("such input is held"),
+        StopReason::NoPermits | StopReason::SessionBusy => unreachable!("such input is held"),
     }
 }

@@ -1,76 +1,87 @@
-//! Finds the connections that cost most when an operator asks, a slice in each turn.
+//! Lists the most expensive connections for operators. The scan is spread over several turns.
 
 use std::collections::BTreeMap;
 
 use quorate_base::{ConnId, Nanos};
-use quorate_doors::{Doors, NAMES, Top};
+use quorate_doors::{Doors, NAMES, TopN};
 
-use super::{Connections, WALK};
-use crate::edge::roster::{Cost, Errand, Listed, Row};
+use super::{CONNECTIONS_PER_TURN, Connections};
+use crate::edge::admin::{ConnectionInfo, ConnectionList, EdgeCommand, SortKey};
 
-/// A list in progress.
+/// The state of a scan in progress.
 #[derive(Default)]
 pub(super) struct Listing {
-    /// The last request that was answered, and when.
-    done: u64,
-    at: Nanos,
-    /// The next slot to be looked at.
-    next: usize,
-    /// Connections with their requests a second.
-    top: Top<(ConnId, u64)>,
-    doors: BTreeMap<&'static str, usize>,
+    /// The id of the last completed request.
+    completed_request: u64,
+    completed_at: Nanos,
+    /// The next slot to scan.
+    next_slot: usize,
+    /// The most expensive connections so far, each with its requests per second.
+    top: TopN<(ConnId, u64)>,
+    count_by_door: BTreeMap<&'static str, usize>,
 }
 
 impl Connections {
-    /// Executes requests of operators. Returns true if a list is not complete yet.
-    pub(in crate::edge) fn serve_operators(&mut self, doors: &Doors) -> bool {
-        for errand in self.roster.errands() {
-            match errand {
-                Errand::HangUp(conn) => {
+    /// Executes admin commands and advances the connection listing. Returns true if the listing is incomplete.
+    pub(in crate::edge) fn serve_admin_requests(&mut self, doors: &Doors) -> bool {
+        for command in self.admin_handle.take_commands() {
+            match command {
+                EdgeCommand::Disconnect(conn) => {
                     self.pending.evicted.push((conn, "an operator closed the connection"))
                 }
-                Errand::Write(write, payload) => self.speak_for(u32::MAX, |cx| {
+                EdgeCommand::Write(write, payload) => self.with_door_context(u32::MAX, |cx| {
                     cx.write(&write, 0, |out| out.extend_from_slice(&payload));
                 }),
             }
         }
-        let wanted = self.roster.wanted();
-        if wanted == self.listing.done {
+        let request_id = self.admin_handle.last_request_id();
+        if request_id == self.listing.completed_request {
             return false;
         }
-        let by = self.roster.by();
-        let millis = self.now.since(self.listing.at).as_millis().max(1);
-        let end = self.slots.len().min(self.listing.next + WALK);
-        for slot in self.listing.next..end {
+        let sort_key = self.admin_handle.sort_key();
+        let elapsed_ms = self.now.since(self.listing.completed_at).as_millis().max(1);
+        let end = self.slots.len().min(self.listing.next_slot + CONNECTIONS_PER_TURN);
+        for slot in self.listing.next_slot..end {
             let Some(connection) = &mut self.slots[slot] else { continue };
             let Some(session) = &connection.session else { continue };
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
-            let requests = u64::from(std::mem::take(&mut connection.issued)) * 1000 / millis;
-            *self.listing.doors.entry(NAMES[usize::from(connection.door)]).or_default() += 1;
-            let cost = match by {
-                Cost::Requests => requests,
-                Cost::Watches => doors.client(session, conn).watches as u64,
-                Cost::Unread => connection.unsent() as u64,
+            let request_rate = u64::from(std::mem::take(&mut connection.request_count)) * 1000 / elapsed_ms;
+            *self.listing.count_by_door.entry(NAMES[usize::from(connection.door_index)]).or_default() += 1;
+            let cost = match sort_key {
+                SortKey::Requests => request_rate,
+                SortKey::Watches => doors.client_info(session, conn).watches as u64,
+                SortKey::Unread => connection.unsent_bytes() as u64,
             };
-            self.listing.top.offer(cost, (conn, requests));
+            self.listing.top.insert(cost, (conn, request_rate));
         }
-        self.listing.next = end;
+        self.listing.next_slot = end;
         if end < self.slots.len() {
             return true;
         }
-        let Listing { top, doors: counts, .. } = std::mem::take(&mut self.listing);
-        let rows = top.into_rows().filter_map(|(_, (conn, requests))| self.row(doors, conn, requests));
-        self.roster.fill(wanted, Listed { rows: rows.collect(), doors: counts });
-        self.listing = Listing { done: wanted, at: self.now, ..Listing::default() };
+        let Listing { top, count_by_door: counts, .. } = std::mem::take(&mut self.listing);
+        let rows =
+            top.into_rows().filter_map(|(_, (conn, request_rate))| self.row(doors, conn, request_rate));
+        self.admin_handle
+            .publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door: counts });
+        self.listing =
+            Listing { completed_request: request_id, completed_at: self.now, ..Listing::default() };
         false
     }
 
     /// Returns `None` if the connection is gone.
-    fn row(&self, doors: &Doors, conn: ConnId, requests: u64) -> Option<Row> {
+    fn row(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
         let connection = self.slots.get(conn.slot as usize)?.as_ref()?;
         let connection = Some(connection).filter(|connection| connection.generation == conn.generation)?;
-        let client = connection.session.as_ref().map(|session| doors.client(session, conn))?;
-        let (door, from) = (NAMES[usize::from(connection.door)], (connection.from, connection.port));
-        Some(Row { conn, door, from, client, requests, unread: connection.unsent() })
+        let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
+        let (door, remote_addr) =
+            (NAMES[usize::from(connection.door_index)], (connection.remote_ip, connection.remote_port));
+        Some(ConnectionInfo {
+            conn,
+            door,
+            remote_addr,
+            client,
+            request_rate,
+            unread_bytes: connection.unsent_bytes(),
+        })
     }
 }

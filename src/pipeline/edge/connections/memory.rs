@@ -1,4 +1,4 @@
-//! Charges the connections of a lane to the node's account, and closes the largest when it is full.
+//! Charges an edge's connections to the node's memory account, and closes the largest connections when the account is full.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
@@ -6,120 +6,128 @@ use std::sync::Arc;
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, work};
-use quorate_doors::{Doors, NOBODY, Revoked, Usage};
+use quorate_doors::{Doors, INTERNAL_SLOT, RevokedViews, Usage};
 
 use super::{Connections, find};
-use crate::account::{Abandoned, Account, DEFAULT_LIMIT};
+use crate::account::{AbandonedReads, DEFAULT_LIMIT, MemoryAccount};
 
-/// How often a lane that exceeds its share checks whether other lanes need the memory.
-const RECHECK: Nanos = Nanos(20_000_000);
+/// How often an edge that exceeds its share checks whether other edges need the memory.
+const RECHECK_INTERVAL: Nanos = Nanos(20_000_000);
 
 /// The search for abandoned reads visits all pending reads. It runs at most this often, and only if there are many.
-const SEARCH_PAUSE: Nanos = Nanos(2_000_000);
-const MANY_READS: usize = 16;
+const ABANDON_SCAN_INTERVAL: Nanos = Nanos(2_000_000);
+const ABANDON_SCAN_READS_MIN: usize = 16;
 
-pub(in crate::edge) struct Memory {
-    pub account: Arc<Account>,
-    /// This lane's place in the account.
-    pub lane: usize,
+pub(in crate::edge) struct MemoryTracker {
+    pub account: Arc<MemoryAccount>,
+    /// This edge's index in the account.
+    pub edge_id: usize,
     /// The sum over all connections, as they were last measured.
     pub usage: Usage,
-    pub abandoned: Arc<Abandoned>,
+    pub abandoned: Arc<AbandonedReads>,
     /// A connection has closed since the last search for abandoned reads.
-    pub has_closed: bool,
-    search_at: Nanos,
-    pub revoked: Option<Arc<Revoked>>,
+    pub has_closed_connection: bool,
+    next_scan_at: Nanos,
+    pub revoked: Option<Arc<RevokedViews>>,
 }
 
-impl Memory {
-    pub fn new(reads: usize) -> Memory {
-        Memory {
-            account: Account::new(DEFAULT_LIMIT, 1).into(),
-            lane: 0,
+impl MemoryTracker {
+    pub fn new(reads_max: usize) -> MemoryTracker {
+        MemoryTracker {
+            account: MemoryAccount::new(DEFAULT_LIMIT, 1).into(),
+            edge_id: 0,
             usage: Usage::default(),
-            abandoned: Abandoned::new(reads).into(),
-            has_closed: false,
-            search_at: Nanos(0),
+            abandoned: AbandonedReads::new(reads_max).into(),
+            has_closed_connection: false,
+            next_scan_at: Nanos(0),
             revoked: None,
         }
     }
 
     fn exceeds_share(&self) -> bool {
-        self.usage.total() > self.account.share()
+        self.usage.total() > self.account.guaranteed_bytes()
     }
 
     pub fn deadline(&self, now: Nanos) -> Nanos {
-        if self.exceeds_share() { now.plus(RECHECK) } else { Nanos::MAX }
+        if self.exceeds_share() { now.plus(RECHECK_INTERVAL) } else { Nanos::MAX }
     }
 }
 
 impl Connections {
-    /// Updates what a connection holds: its session's memory, its input and its output.
-    pub(super) fn measure(&mut self, doors: &mut Doors, conn: ConnId, net: &impl Net) {
+    /// Recomputes the memory that a connection uses for its session, input and output.
+    pub(super) fn update_usage(&mut self, doors: &mut Doors, conn: ConnId, net: &impl Net) {
         let Some(connection) = find(&mut self.slots, conn) else { return };
         let mut usage =
-            connection.session.as_mut().map(|session| doors.usage(session, conn)).unwrap_or_default();
-        usage.requests += connection.inbox.capacity() + net.tls_bytes(conn);
+            connection.session.as_mut().map(|session| doors.memory_usage(session, conn)).unwrap_or_default();
+        usage.requests += connection.input.capacity() + net.tls_bytes(conn);
         usage.responses += connection.link.capacity() + connection.sending_capacity;
         self.memory.usage = self.memory.usage + usage - std::mem::replace(&mut connection.usage, usage);
     }
 
-    /// If the account is full, closes the largest connection of the address that holds most, and repeats that. A client therefore
-    /// gains nothing by spreading its load over many connections.
-    pub(super) fn make_room(&mut self, doors: &mut Doors, net: &mut impl Net) {
+    /// While the account is over its limit, closes the largest connection of the IP address that uses the most memory. A client
+    /// therefore gains nothing by spreading its load over many connections.
+    pub(super) fn enforce_memory_limit(&mut self, doors: &mut Doors, net: &mut impl Net) {
         if !self.memory.exceeds_share() {
             return;
         }
-        let allowance = self.memory.account.allowance(self.memory.lane);
+        let allowance = self.memory.account.allowed_bytes(self.memory.edge_id);
         if self.memory.usage.total() <= allowance {
             return;
         }
-        let mut clients = self.clients();
-        self.work += self.open * work::RECORD;
+        let mut clients = self.usage_by_address();
+        self.work += self.open_count * work::RECORD_COST;
         // Freeing more than is needed keeps these searches rare.
         while self.memory.usage.total() > allowance - allowance / 16
-            && let Some((held, mut connections)) = clients.pop()
+            && let Some((address_bytes, mut connections)) = clients.pop()
             && let Some((bytes, conn)) = connections.pop()
         {
             self.counters.cut_crowded.add(1);
-            self.cut(
+            self.disconnect(
                 doors,
                 conn,
                 "clients have used up their part of --memory, and this one holds the most",
                 net,
             );
-            clients.push((held - bytes, connections));
+            clients.push((address_bytes - bytes, connections));
         }
     }
 
     /// Closes the connections that hold revoked pictures.
     pub(super) fn close_revoked(&mut self, doors: &mut Doors, net: &mut impl Net) {
-        let Some(pictures) = self.memory.revoked.take() else { return };
-        self.work += self.open * work::RECORD;
+        let Some(revoked) = self.memory.revoked.take() else { return };
+        self.work += self.open_count * work::RECORD_COST;
         for slot in 0..self.slots.len() {
             let session = self.slots[slot].as_mut().and_then(|connection| connection.session.as_mut());
-            if session.is_some_and(|session| doors.holds(session, &pictures))
+            if session.is_some_and(|session| doors.holds_revoked_view(session, &revoked))
                 && let Some(conn) = self.conn_at(slot)
             {
                 self.counters.cut_crowded.add(1);
-                self.cut(doors, conn, "--memory is used up, and its long read keeps old data in memory", net);
+                self.disconnect(
+                    doors,
+                    conn,
+                    "--memory is used up, and its long read keeps old data in memory",
+                    net,
+                );
             }
         }
     }
 
-    /// The bytes of each address, with its connections in ascending order of their bytes.
-    fn clients(&self) -> BinaryHeap<(usize, Vec<(usize, ConnId)>)> {
+    /// The memory usage of each IP address, with its connections in ascending order of usage.
+    fn usage_by_address(&self) -> BinaryHeap<(usize, Vec<(usize, ConnId)>)> {
         let mut by_address = BTreeMap::<IpAddr, Vec<_>>::new();
         for (slot, connection) in (0..).zip(&self.slots) {
             let Some(connection) = connection else { continue };
             let conn = ConnId { slot, generation: connection.generation };
             by_address
-                .entry(connection.from.to_canonical())
+                .entry(connection.remote_ip.to_canonical())
                 .or_default()
                 .push((connection.usage.total(), conn));
         }
-        by_address.values_mut().for_each(|all| all.sort_unstable());
-        by_address.into_values().map(|all| (all.iter().map(|(bytes, _)| bytes).sum(), all)).collect()
+        by_address.values_mut().for_each(|connections| connections.sort_unstable());
+        by_address
+            .into_values()
+            .map(|connections| (connections.iter().map(|(bytes, _)| bytes).sum(), connections))
+            .collect()
     }
 
     pub(in crate::edge) fn end_read(
@@ -131,21 +139,21 @@ impl Connections {
     ) {
         self.memory.abandoned.set(tag as u32, false);
         if let Some(connection) = find(&mut self.slots, conn) {
-            connection.link.reads.on_answer(query_bytes, reply_bytes);
+            connection.link.read_window.on_response(query_bytes, reply_bytes);
         }
     }
 
-    /// Marks the reads of closed connections, so that other clients do not wait for their replies.
+    /// Marks the reads of closed connections, so that the apply stage skips them and they do not delay other clients.
     pub(super) fn abandon_reads(&mut self) {
-        if self.now < self.memory.search_at
-            || !std::mem::take(&mut self.memory.has_closed)
-            || self.pending.reading() < MANY_READS
+        if self.now < self.memory.next_scan_at
+            || !std::mem::take(&mut self.memory.has_closed_connection)
+            || self.pending.read_count() < ABANDON_SCAN_READS_MIN
         {
             return;
         }
-        self.memory.search_at = self.now.plus(SEARCH_PAUSE);
-        for (read, conn) in self.pending.readers() {
-            self.memory.abandoned.set(read, conn.slot != NOBODY && !self.has(conn));
+        self.memory.next_scan_at = self.now.plus(ABANDON_SCAN_INTERVAL);
+        for (read, conn) in self.pending.pending_reads() {
+            self.memory.abandoned.set(read, conn.slot != INTERNAL_SLOT && !self.contains(conn));
         }
     }
 }

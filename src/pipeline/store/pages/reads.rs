@@ -1,64 +1,69 @@
-//! Reads from page files: for the apply stage, and in the background to find damage.
+//! Reads page files for the apply stage, and scrubs them in the background to find damage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_base::ports::Disk;
-use quorate_base::{Block, Nanos, sum};
-use quorate_journal::pages::{Extent, Root, Strip, locate};
-use quorate_journal::parcel::StoreOut;
+use quorate_base::{Block, Nanos, checksum};
+use quorate_journal::message::StoreOut;
+use quorate_journal::pages::{AlignedRead, Extent, Root, locate};
 
 use super::Step;
 use crate::store::Store;
 use crate::store::ops::Op;
-use crate::volume::Volume;
+use crate::volume::VolumeStats;
 
-/// Bytes a second that the scrubber reads: at most on its tour and while a checkpoint is written, and of new strips otherwise.
+/// Scrub rates in bytes per second. The low rate applies to full passes and during a checkpoint. Otherwise new extents are
+/// verified at the higher rate.
 const SCRUB_RATE_LOW: u64 = 4 << 20;
 const SCRUB_RATE: u64 = 32 << 20;
 
-/// A read of a range of a checkpoint's stream, which may lie in several places.
-pub(super) struct Gather {
-    /// Keeps the places from being written meanwhile.
+/// A read of a byte range of a checkpoint's stream, which may span several extents.
+pub(super) struct StreamRead {
+    /// Prevents reuse of the slots during the read.
     _root: Arc<Root>,
-    parts: Vec<(Extent, Option<Block>)>,
+    parts: Vec<(AlignedRead, Option<Block>)>,
     in_flight: usize,
 }
 
-/// Reads the strips that were not read back when they were written, the newest first. Beside that, it tours all strips.
+/// Verifies the extents that were not read back when they were written, newest first. Also makes periodic passes over all
+/// extents.
 #[derive(Default)]
 pub struct Scrubber {
     pub(super) unchecked: BTreeSet<u64>,
     is_reading: bool,
-    due: Nanos,
-    /// A tour takes at least this long. `None`: there are no tours.
+    due_at: Nanos,
+    /// The minimum duration of a pass. `None` disables passes.
     period: Option<Nanos>,
-    /// The number from which the tour continues, and when. `None` before the first strip.
-    tour: Option<(u64, Nanos)>,
-    /// Nodes begin their tours at different places. Otherwise the strips at the end would be checked late on all of them.
+    /// The next extent number of the pass, and when it is due. `None` before the first extent.
+    cursor: Option<(u64, Nanos)>,
+    /// Makes each node start its pass at a different extent. Otherwise all nodes would check the last extents late.
     seed: u64,
-    volume: Arc<Volume>,
+    volume: Arc<VolumeStats>,
 }
 
 impl Scrubber {
-    pub fn new(period: Nanos, seed: u64, volume: Arc<Volume>) -> Scrubber {
+    pub fn new(period: Nanos, seed: u64, volume: Arc<VolumeStats>) -> Scrubber {
         Scrubber { period: Some(period), seed, volume, ..Scrubber::default() }
     }
 
-    /// The next strip of the tour; or when it is due.
-    fn tour(&mut self, now: Nanos, root: &Root) -> Result<Strip, Nanos> {
-        let (strips, count) = (&root.strips, root.strips.len() as u64);
+    /// Returns the next extent of the pass, or `Err` with the time at which it is due.
+    fn next_in_pass(&mut self, now: Nanos, root: &Root) -> Result<Extent, Nanos> {
+        let (extents, count) = (&root.extents, root.extents.len() as u64);
         let period = self.period.filter(|_| count > 0).ok_or(Nanos::MAX)?;
-        let next = now.plus(Nanos(period.0 / count).max(Nanos::for_bytes(root.strip_bytes, SCRUB_RATE_LOW)));
-        let first = || strips[(sum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
-        let (from, due) = self.tour.get_or_insert_with(|| (first(), next));
-        *due = next.min(*due);
-        if *due > now {
-            return Err(*due);
+        let next_due_at =
+            now.plus(Nanos(period.0 / count).max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
+        let first_number = || extents[(checksum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
+        let (next_number, due_at) = self.cursor.get_or_insert_with(|| (first_number(), next_due_at));
+        *due_at = next_due_at.min(*due_at);
+        if *due_at > now {
+            return Err(*due_at);
         }
-        let strip = *strips.get(strips.partition_point(|strip| strip.number < *from)).unwrap_or(&strips[0]);
-        (*from, *due) = (strip.number + 1, next);
-        Ok(strip)
+        let extent = *extents
+            .get(extents.partition_point(|extent| extent.number < *next_number))
+            .unwrap_or(&extents[0]);
+        (*next_number, *due_at) = (extent.number + 1, next_due_at);
+        Ok(extent)
     }
 }
 
@@ -66,88 +71,89 @@ impl Store {
     /// Starts to read a range of the stream of this checkpoint.
     pub(super) fn read_stream(
         &mut self,
-        ticket: u64,
+        request_id: u64,
         root: Arc<Root>,
-        at: u64,
+        offset: u64,
         len: usize,
         disk: &mut impl Disk,
     ) {
-        let extents = root.extents(at, len).unwrap_or_default();
-        if extents.is_empty() {
-            return self.out.push_back(StoreOut::PagesBytes { ticket, bytes: Vec::new() });
+        let ranges = root.plan_reads(offset, len).unwrap_or_default();
+        if ranges.is_empty() {
+            return self.outbox.push_back(StoreOut::PagesBytes { request_id, bytes: Vec::new() });
         }
-        for (part, extent) in extents.iter().enumerate() {
+        for (part, range) in ranges.iter().enumerate() {
             self.ops.read(
-                Op::Pages(Step::Gather(ticket, part)),
-                extent.file,
-                extent.offset,
-                extent.pages,
+                Op::Pages(Step::Read(request_id, part)),
+                range.file,
+                range.offset,
+                range.aligned_len,
                 disk,
             );
         }
-        let (in_flight, parts) = (extents.len(), extents.into_iter().map(|extent| (extent, None)).collect());
-        self.pages.gathers.insert(ticket, Gather { _root: root, parts, in_flight });
+        let (in_flight, parts) = (ranges.len(), ranges.into_iter().map(|range| (range, None)).collect());
+        self.pages.reads.insert(request_id, StreamRead { _root: root, parts, in_flight });
     }
 
-    /// An empty answer means that this disk cannot return the bytes. The apply stage checks the others.
-    pub(super) fn on_gathered(&mut self, ticket: u64, part: usize, block: Option<Block>) {
-        let gather =
-            self.pages.gathers.get_mut(&ticket).expect("a gather stays until its reads have completed");
-        gather.in_flight -= 1;
-        gather.parts[part].1 = block;
-        if gather.in_flight == 0 {
-            let parts = gather
+    /// Responds once all parts are read. An empty response means that a read failed. The apply stage verifies the checksums.
+    pub(super) fn on_part_read(&mut self, request_id: u64, part: usize, block: Option<Block>) {
+        let read =
+            self.pages.reads.get_mut(&request_id).expect("a gather stays until its reads have completed");
+        read.in_flight -= 1;
+        read.parts[part].1 = block;
+        if read.in_flight == 0 {
+            let parts = read
                 .parts
                 .iter()
-                .map(|(extent, block)| block.as_ref()?.get(extent.skip..extent.skip + extent.len));
+                .map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
             let bytes = parts.collect::<Option<Vec<_>>>().unwrap_or_default().concat();
-            self.pages.gathers.remove(&ticket);
-            self.out.push_back(StoreOut::PagesBytes { ticket, bytes });
+            self.pages.reads.remove(&request_id);
+            self.outbox.push_back(StoreOut::PagesBytes { request_id, bytes });
         }
     }
 
-    /// Starts the scrubber's next read, if it is due. Returns when to look again.
+    /// Starts the scrubber's next read, if it is due. Returns the next deadline.
     pub(super) fn scrub(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
         let pages = &mut self.pages;
-        let (scrubber, size) = (&mut pages.scrubber, pages.strip_bytes);
-        let Some(current) = pages.current.as_ref().filter(|_| !scrubber.is_reading) else {
+        let (scrubber, size) = (&mut pages.scrubber, pages.extent_bytes);
+        let Some(root) = pages.current_root.as_ref().filter(|_| !scrubber.is_reading) else {
             return Nanos::MAX;
         };
-        let mut next = scrubber.tour(now, current);
-        // Strips of a root that is still being sealed have to wait.
-        let end = current.strips.last().map_or(0, |strip| strip.number + 1);
-        while let Err(toured_at) = next
+        let mut next = scrubber.next_in_pass(now, root);
+        // Skip the extents of a newer root that is still being sealed.
+        let end = root.extents.last().map_or(0, |extent| extent.number + 1);
+        while let Err(pass_due_at) = next
             && let Some(&number) = scrubber.unchecked.range(..end).next_back()
         {
-            if scrubber.due > now {
-                return scrubber.due.min(toured_at);
+            if scrubber.due_at > now {
+                return scrubber.due_at.min(pass_due_at);
             }
             scrubber.unchecked.remove(&number);
-            if let Some(strip) = current.strip(number) {
+            if let Some(extent) = root.extent(number) {
                 let rate = if pages.attempt.is_some() { SCRUB_RATE_LOW } else { SCRUB_RATE };
-                (next, scrubber.due) = (Ok(strip), now.plus(Nanos::for_bytes(size, rate)));
+                (next, scrubber.due_at) = (Ok(extent), now.plus(Nanos::for_bytes(size, rate)));
             }
         }
-        next.map_or_else(std::convert::identity, |strip| {
+        next.map_or_else(std::convert::identity, |extent| {
             scrubber.is_reading = true;
-            let (file, offset) = locate(strip.place, size);
-            self.ops.read(Op::Pages(Step::Scrub(strip)), file, offset, size as usize, disk);
+            let (file, offset) = locate(extent.slot, size);
+            self.ops.read(Op::Pages(Step::Scrub(extent)), file, offset, size as usize, disk);
             Nanos::MAX
         })
     }
 
-    pub(super) fn on_scrubbed(&mut self, strip: Strip, block: Option<Block>) {
+    pub(super) fn on_scrubbed(&mut self, extent: Extent, block: Option<Block>) {
         let pages = &mut self.pages;
         pages.scrubber.is_reading = false;
-        pages.scrubber.volume.checkpoints.scrubbed_bytes.add(pages.strip_bytes);
-        // A strip that the state no longer builds on may have been overwritten during the read, and needs no repair anyway.
-        let is_needed = pages.current.as_ref().is_some_and(|root| root.strip(strip.number) == Some(strip));
-        if is_needed && block.is_none_or(|block| sum::hash64(&block) != strip.check) {
-            let (file, offset) = locate(strip.place, pages.strip_bytes);
+        pages.scrubber.volume.checkpoints.scrubbed_bytes.add(pages.extent_bytes);
+        // An extent that the current root no longer lists may have been overwritten during the read, and needs no repair anyway.
+        let is_needed =
+            pages.current_root.as_ref().is_some_and(|root| root.extent(extent.number) == Some(extent));
+        if is_needed && block.is_none_or(|block| checksum::hash64(&block) != extent.checksum) {
+            let (file, offset) = locate(extent.slot, pages.extent_bytes);
             tracing::error!(
                 "{file} is damaged at offset {offset}; the next checkpoint writes that data again. Check the disk"
             );
-            self.out.push_back(StoreOut::StripDamaged(strip));
+            self.outbox.push_back(StoreOut::ExtentDamaged(extent));
         }
     }
 }

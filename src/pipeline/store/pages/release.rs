@@ -1,12 +1,12 @@
-//! Returns the space of free places to the file system while a peer's snapshot is on this disk.
+//! Returns the space of free extent slots to the file system while a peer's snapshot is on this disk.
 //!
-//! Page files normally keep their space, because freeing it delays the log. But they may take all that is planned for the state,
-//! and a peer's snapshot needs a file of its own.
+//! Page files normally keep their space, because freeing it delays log writes. However, they may fill the whole disk budget for
+//! the state, and a peer's snapshot needs a separate file.
 
 use std::ops::Range;
 
 use quorate_base::ports::{Disk, DiskFault, File};
-use quorate_journal::pages::{locate, places_per_file};
+use quorate_journal::pages::{locate, slots_per_file};
 
 use super::Step;
 use crate::store::Store;
@@ -16,31 +16,31 @@ impl Store {
     pub(super) fn on_snapshot_removed(&mut self, file: File, disk: &mut impl Disk) {
         self.pages.on_removed(file);
         if self.pages.has_fetched {
-            self.release_free_places(disk);
+            self.release_free_slots(disk);
         }
     }
 
-    pub(super) fn release_free_places(&mut self, disk: &mut impl Disk) {
+    pub(super) fn release_free_slots(&mut self, disk: &mut impl Disk) {
         let pages = &mut self.pages;
-        let (size, mut free) = (pages.strip_bytes, pages.unheld());
-        let file_of = |place: u32| place / places_per_file(size);
-        free.reverse();
-        for places in free.chunk_by(|one, next| file_of(*one) == file_of(*next)) {
-            let (nth, (file, _)) = (file_of(places[0]), locate(places[0], size));
-            if pages.files.contains(&nth) {
-                pages.releases += 1;
-                let bytes = |run: &[u32]| -> Range<u64> {
+        let (size, mut free_slots) = (pages.extent_bytes, pages.unused_slots());
+        let file_of = |slot: u32| slot / slots_per_file(size);
+        free_slots.reverse();
+        for slots in free_slots.chunk_by(|slot, next| file_of(*slot) == file_of(*next)) {
+            let (file_number, (file, _)) = (file_of(slots[0]), locate(slots[0], size));
+            if pages.files.contains(&file_number) {
+                pages.releases_in_flight += 1;
+                let byte_range = |run: &[u32]| -> Range<u64> {
                     let (_, start) = locate(run[0], size);
                     start..start + run.len() as u64 * size
                 };
-                let ranges = places.chunk_by(|one, next| one + 1 == *next).map(bytes).collect();
-                self.ops.release(Op::Pages(Step::Release), file, ranges, disk);
+                let ranges = slots.chunk_by(|slot, next| slot + 1 == *next).map(byte_range).collect();
+                self.ops.punch_holes(Op::Pages(Step::Release), file, ranges, disk);
             }
         }
     }
 
     pub(super) fn on_released(&mut self, fault: Option<DiskFault>) {
-        self.pages.releases -= 1;
+        self.pages.releases_in_flight -= 1;
         if let Some(fault) = fault {
             tracing::warn!("{fault}; this node needs more disk space while it fetches the state of a peer");
         }

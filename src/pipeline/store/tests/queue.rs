@@ -1,8 +1,8 @@
-//! Batches that wait for the disk.
+//! Tests the queue of batches that wait for the disk.
 
 use super::*;
 
-/// A disk that falls behind gets all waiting batches at once, and a promise does not wait for any of them.
+/// When the disk falls behind, queued batches are submitted together, and a promise does not wait for any of them.
 #[test]
 fn batches_queued_for_a_slow_disk_are_written_together() {
     let params = Params {
@@ -12,46 +12,48 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
         window_bytes: 1 << 20,
         ..Params::tiny()
     };
-    let mut rig = Rig::new(new_disk(3, &params), &params);
-    let append = |rig: &mut Rig, count| {
+    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let append = |harness: &mut Harness, count| {
         for _ in 0..count {
-            rig.append(1, 100);
-            rig.turn();
+            harness.append(1, 100);
+            harness.turn();
         }
     };
-    append(&mut rig, APART_MAX);
-    let under_way = rig.disk.asked.len();
-    append(&mut rig, 40);
-    assert_eq!(rig.disk.asked.len(), under_way);
-    rig.to.send(StoreIn::Mark(Marks { promised: Epoch(2), ..rig.marks.clone() }));
-    rig.turn();
-    let super_writes = |rig: &Rig| {
-        let writes = |ask: &&(u64, Ask)| matches!(ask.1, Ask::Write { file: File::Super, .. });
-        rig.disk.asked.iter().filter(writes).count()
+    append(&mut harness, SEPARATE_WRITES_MAX);
+    let in_flight = harness.disk.in_flight.len();
+    append(&mut harness, 40);
+    assert_eq!(harness.disk.in_flight.len(), in_flight);
+    harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(2), ..harness.hard_state.clone() }));
+    harness.turn();
+    let superblock_writes = |harness: &Harness| {
+        let is_superblock_write = |request: &&(u64, DiskRequest)| {
+            matches!(request.1, DiskRequest::Write { file: File::Superblock, .. })
+        };
+        harness.disk.in_flight.iter().filter(is_superblock_write).count()
     };
-    assert_eq!(super_writes(&rig), 1);
-    while rig.durable == Index(0) {
-        rig.complete(0);
+    assert_eq!(superblock_writes(&harness), 1);
+    while harness.durable == Index(0) {
+        harness.complete(0);
     }
-    assert!(rig.disk.asked.len() >= 2 * 40, "{} writes under way", rig.disk.asked.len());
-    rig.settle();
-    assert_eq!(rig.durable, Index(56));
+    assert!(harness.disk.in_flight.len() >= 2 * 40, "{} writes under way", harness.disk.in_flight.len());
+    harness.settle();
+    assert_eq!(harness.durable, Index(56));
 }
 
-/// A loop that wakes for the first of a batch's two writes goes to sleep again without a turn.
+/// The completion of only one of a batch's two writes must not cost a turn.
 #[test]
 fn a_partly_written_batch_does_not_wake_the_store() {
     let params = Params { segments: 3, ..Params::tiny() };
-    let mut rig = Rig::new(new_disk(3, &params), &params);
-    rig.append(1, 100);
-    rig.settle();
-    rig.append(1, 100);
-    assert!(rig.store.has_news());
-    rig.turn();
-    assert!(!rig.store.has_news());
-    for is_commit_notice in [false, true] {
-        let event = rig.disk.complete(0);
-        rig.store.on_disk(rig.now, event, &mut rig.disk);
-        assert_eq!(rig.store.has_news(), is_commit_notice);
+    let mut harness = Harness::new(new_disk(3, &params), &params);
+    harness.append(1, 100);
+    harness.settle();
+    harness.append(1, 100);
+    assert!(harness.store.has_work());
+    harness.turn();
+    assert!(!harness.store.has_work());
+    for is_last_write in [false, true] {
+        let event = harness.disk.complete(0);
+        harness.store.on_disk(harness.now, event, &mut harness.disk);
+        assert_eq!(harness.store.has_work(), is_last_write);
     }
 }

@@ -1,73 +1,88 @@
-//! Tests of recovery on a disk in memory. After power loss or damage to a single copy, acknowledged batches are there or known
-//! to be missing, or the directory is refused.
+//! Tests recovery on an in-memory disk. After power loss or damage to a single copy, every acknowledged batch must be present or
+//! known to be lost, or else opening the directory must fail.
 
 mod damage;
 
-use damage::spoil;
+use damage::corrupt_page;
 use quorate_base::ports::File;
 use quorate_base::{Chain, Epoch, Index, PAGE, Rng};
-use quorate_journal::parcel::{Base, Marks, StoreIn, StoreOut};
-use quorate_journal::test_disk::{Crash, TestDisk};
-use quorate_journal::{Batch, Expect, Log, OpenError, Params, SlotState, examine, open};
+use quorate_journal::message::{Base, HardState, StoreIn, StoreOut};
+use quorate_journal::test_disk::{CrashModel, TestDisk};
+use quorate_journal::{Batch, ExpectedOwner, Log, OpenError, Params, SlotState, examine, open};
 
-use crate::store::rig::{Rig, new_disk};
+use crate::store::harness::{Harness, new_disk};
 
-/// Three batches to a segment and few bytes, so that each byte can be flipped in turn.
-fn smallest() -> Params {
+/// Small segments of three batches each, so that a test can flip every byte in turn.
+fn smallest_params() -> Params {
     Params { segment_bytes: 9 * PAGE as u64, header_slots: 5, window_batches: 3, ..Params::tiny() }
 }
 
-/// A log at rest: `count` batches, all acknowledged, and the watermark after them is on disk.
-fn at_rest(voters: u8, params: &Params, count: usize, bytes: usize) -> (TestDisk, Vec<Batch>) {
-    let mut rig = Rig::new(new_disk(voters, params), params);
-    let batches = (0..count).map(|_| rig.append(1, bytes)).collect();
-    rig.settle();
-    assert_eq!(rig.durable, Index(count as u64));
-    (rig.disk, batches)
+/// Creates a log of `count` acknowledged batches, with a durable watermark that covers them all.
+fn durable_log(voters: u8, params: &Params, count: usize, bytes: usize) -> (TestDisk, Vec<Batch>) {
+    let mut harness = Harness::new(new_disk(voters, params), params);
+    let batches = (0..count).map(|_| harness.append(1, bytes)).collect();
+    harness.settle();
+    assert_eq!(harness.durable, Index(count as u64));
+    (harness.disk, batches)
 }
 
-/// Each acknowledged batch must be present and unchanged, or unknown; never absent, never another batch.
-fn assert_nothing_denied(disk: &mut TestDisk, params: &Params, acked: &[Batch], what: &str) -> usize {
-    let found = match examine(disk, params, Expect::default()) {
-        Ok(found) => found,
-        Err(error) => panic!("{what}: {error}"),
+/// Asserts that each acknowledged batch is either intact or an unknown slot, and never absent or replaced. Returns the number of
+/// unknown slots.
+fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], context: &str) -> usize {
+    let recovered = match examine(disk, params, ExpectedOwner::default()) {
+        Ok(recovered) => recovered,
+        Err(error) => panic!("{context}: {error}"),
     };
-    let mut unknown = 0;
-    for batch in acked.iter().filter(|batch| batch.index() >= found.log.first()) {
-        let slot =
-            found.log.slot(batch.index()).unwrap_or_else(|| panic!("{what}: {} denied", batch.index()));
-        assert!(slot.head.is_none_or(|head| head == *batch.head()), "{what}: {} is another", batch.index());
-        unknown += usize::from(!slot.is_present());
+    let mut unknown_count = 0;
+    for batch in acked.iter().filter(|batch| batch.index() >= recovered.log.first_index()) {
+        let slot = recovered
+            .log
+            .slot(batch.index())
+            .unwrap_or_else(|| panic!("{context}: {} denied", batch.index()));
+        assert!(
+            slot.header.is_none_or(|header| header == *batch.header()),
+            "{context}: {} is another",
+            batch.index()
+        );
+        unknown_count += usize::from(!slot.is_present());
     }
-    assert!(found.log.last() <= acked.last().unwrap().index(), "{what}: more than was written");
-    unknown
+    assert!(recovered.log.last_index() <= acked.last().unwrap().index(), "{context}: more than was written");
+    unknown_count
 }
 
-/// Found by killing leaders: recovery goes through the log below a snapshot from end to start, and read a megabyte for each
-/// page. Restarts took ten seconds.
+/// Regression: recovery scans the log below a snapshot backwards, and read a megabyte for each page. Restarting a killed leader
+/// took ten seconds.
 #[test]
 fn a_log_is_read_once_forwards_or_backwards() {
     let params =
         Params { segment_bytes: 2048 * PAGE as u64, header_slots: 900, window_batches: 8, ..Params::tiny() };
-    let mut rig = Rig::new(new_disk(3, &params), &params);
+    let mut harness = Harness::new(new_disk(3, &params), &params);
     let mut batches = Vec::new();
     for _ in 0..800 {
-        batches.push(rig.append(1, 100));
-        rig.settle();
+        batches.push(harness.append(1, 100));
+        harness.settle();
     }
-    let head = batches[790].head();
-    let base = Base::of(head);
-    rig.to.send(StoreIn::Mark(Marks { base, commit: head.index, ..rig.marks.clone() }));
-    rig.settle();
-    rig.disk.read = 0;
-    let found = examine(&mut rig.disk, &params, Expect::default()).expect("it is whole");
-    assert_eq!(found.report.present, 799, "the first says where the rest continue");
-    let log = 1700 * PAGE as u64;
-    assert!((log..4 * log).contains(&rig.disk.read), "{} bytes read of a log of {log}", rig.disk.read);
+    let header = batches[790].header();
+    let base = Base::from_header(header);
+    harness.tx.send(StoreIn::SaveHardState(HardState {
+        base,
+        commit: header.index,
+        ..harness.hard_state.clone()
+    }));
+    harness.settle();
+    harness.disk.bytes_read = 0;
+    let recovered = examine(&mut harness.disk, &params, ExpectedOwner::default()).expect("it is whole");
+    assert_eq!(recovered.report.present_slots, 799, "the first says where the rest continue");
+    let log_bytes = 1700 * PAGE as u64;
+    assert!(
+        (log_bytes..4 * log_bytes).contains(&harness.disk.bytes_read),
+        "{} bytes read of a log of {log_bytes}",
+        harness.disk.bytes_read
+    );
 }
 
-/// Found by killing nodes with gigabytes of log in large batches: a start read all slots of each segment, though only one in
-/// twenty was in use.
+/// Regression: with gigabytes of log in large batches, startup read every frame slot of each segment, although only one in twenty
+/// was in use.
 #[test]
 fn startup_reads_only_existing_frames() {
     let params = Params {
@@ -76,37 +91,44 @@ fn startup_reads_only_existing_frames() {
         window_batches: 16,
         ..Params::tiny()
     };
-    let mut rig = Rig::new(new_disk(3, &params), &params);
+    let mut harness = Harness::new(new_disk(3, &params), &params);
     for _ in 0..200 {
-        rig.append(1, 40_000);
-        rig.settle();
+        harness.append(1, 40_000);
+        harness.settle();
     }
-    let files = rig.store.log().segments.len() as u64;
-    rig.disk.read = 0;
-    let (again, report) = Rig::open(rig.disk, &params);
-    assert_eq!((files, report.present, report.unknown.len()), (4, 200, 0));
+    let files = harness.store.log().segments.len() as u64;
+    harness.disk.bytes_read = 0;
+    let (reopened, report) = Harness::open(harness.disk, &params);
+    assert_eq!((files, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
     // The newest segment is read completely.
-    let zone = params.header_slots as u64 * PAGE as u64;
-    assert!(again.disk.read < 2 * zone + files * (1 << 20), "{} bytes read", again.disk.read);
+    let frame_area_bytes = params.header_slots as u64 * PAGE as u64;
+    assert!(
+        reopened.disk.bytes_read < 2 * frame_area_bytes + files * (1 << 20),
+        "{} bytes read",
+        reopened.disk.bytes_read
+    );
 }
 
-/// More adjacent frames are lost than the gap at which a start stops reading: the next segment names the batches after the gap,
-/// and the newest segment is read completely.
+/// Loses more adjacent frames than the gap at which recovery stops reading a segment. Recovery still finds the later batches,
+/// because the next segment refers to them, and because it reads the newest segment completely.
 #[test]
 fn a_long_gap_between_frames_does_not_end_the_log() {
     let params =
         Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
-    let mut rig = Rig::new(new_disk(3, &params), &params);
+    let mut harness = Harness::new(new_disk(3, &params), &params);
     for _ in 0..150 {
-        rig.append(1, 300);
-        rig.settle();
+        harness.append(1, 300);
+        harness.settle();
     }
     for file in 0..3 {
-        let mut disk = rig.disk.clone();
+        let mut disk = harness.disk.clone();
         disk.files.get_mut(&File::Segment(file)).unwrap()[12 * PAGE..32 * PAGE].fill(0);
-        let (again, report) = Rig::open(disk, &params);
-        assert_eq!((report.present, report.unknown.len(), again.store.log().last()), (150, 0, Index(150)));
-        assert_eq!(report.frames_healed, 20);
+        let (reopened, report) = Harness::open(disk, &params);
+        assert_eq!(
+            (report.present_slots, report.unknown_slots.len(), reopened.store.log().last_index()),
+            (150, 0, Index(150))
+        );
+        assert_eq!(report.frames_repaired, 20);
     }
 }
 
@@ -118,7 +140,7 @@ struct World {
     log: Vec<Batch>,
     start: Base,
     acked: Index,
-    marks: Marks,
+    hard_state: HardState,
     epoch: u64,
 }
 
@@ -131,77 +153,80 @@ impl World {
         &self.log[(index.0 - self.start.index.0 - 1) as usize]
     }
 
-    fn cut_model(&mut self, after: Index) {
+    fn truncate_model(&mut self, after: Index) {
         self.log.truncate((after.0 - self.start.index.0) as usize);
         self.acked = self.acked.min(after);
     }
 
     fn base_at(&self, index: Index) -> Base {
-        let head = self.batch_at(index).head();
-        Base { index, epoch: head.epoch, chain: head.chain, ticks: head.ticks }
+        let header = self.batch_at(index).header();
+        Base { index, epoch: header.epoch, chain: header.chain, ticks: header.ticks }
     }
 
-    fn work(&mut self, rig: &mut Rig, turns: u64) {
+    fn run_random_steps(&mut self, harness: &mut Harness, turns: u64) {
         for _ in 0..turns {
             match self.rng.below(20) {
-                0..=8 if rig.to.room() > 2 => {
+                0..=8 if harness.tx.free_slots() > 2 => {
                     let bytes = self.rng.below(9000) as usize;
-                    let batch = rig.append(self.epoch, bytes);
+                    let batch = harness.append(self.epoch, bytes);
                     self.log.push(batch);
                 }
-                9 if rig.to.room() > 2 => {
-                    self.marks.promised.0 += 1;
-                    self.marks.boot = rig.marks.boot;
-                    self.marks.commit = self.acked;
-                    rig.to.send(StoreIn::Mark(self.marks.clone()));
+                9 if harness.tx.free_slots() > 2 => {
+                    self.hard_state.promised.0 += 1;
+                    self.hard_state.boot = harness.hard_state.boot;
+                    self.hard_state.commit = self.acked;
+                    harness.tx.send(StoreIn::SaveHardState(self.hard_state.clone()));
                 }
-                10 if self.rng.chance(0.3) => self.cut(rig),
-                11 if self.rng.chance(0.3) => self.recycle(rig),
-                12 if self.rng.chance(0.1) => self.restart(rig),
-                _ if !rig.disk.asked.is_empty() => {
-                    let nth = self.rng.below(rig.disk.asked.len() as u64) as usize;
-                    rig.complete(nth);
+                10 if self.rng.chance(0.3) => self.truncate(harness),
+                11 if self.rng.chance(0.3) => self.recycle(harness),
+                12 if self.rng.chance(0.1) => self.restart(harness),
+                _ if !harness.disk.in_flight.is_empty() => {
+                    let index = self.rng.below(harness.disk.in_flight.len() as u64) as usize;
+                    harness.complete(index);
                 }
-                _ => rig.turn(),
+                _ => harness.turn(),
             }
-            self.acked = rig.durable;
+            self.acked = harness.durable;
         }
     }
 
-    /// Cuts above the commit point; like the order stage, waits for the answer.
-    fn cut(&mut self, rig: &mut Rig) {
-        let low = self.marks.commit.max(self.start.index);
+    /// Truncates above the commit index and, like the order stage, waits for the response.
+    fn truncate(&mut self, harness: &mut Harness) {
+        let low = self.hard_state.commit.max(self.start.index);
         let after = Index(self.rng.between(low.0, self.last().0));
         self.epoch += 1;
-        rig.to.send(StoreIn::Cut { epoch: Epoch(self.epoch), after });
-        let done = |rig: &Rig| rig.heard.iter().any(|out| matches!(out, StoreOut::CutDone { .. }));
-        self.run_until(rig, done);
-        self.cut_model(after);
-        rig.next = after.next();
-        rig.chain = match after == self.start.index {
+        harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after });
+        let is_done =
+            |harness: &Harness| harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { .. }));
+        self.run_until(harness, is_done);
+        self.truncate_model(after);
+        harness.next_index = after.next();
+        harness.chain = match after == self.start.index {
             true => self.start.chain,
             false => self.batch_at(after).chain(),
         };
-        rig.durable = rig.durable.min(after);
+        harness.durable = harness.durable.min(after);
     }
 
-    fn recycle(&mut self, rig: &mut Rig) {
+    fn recycle(&mut self, harness: &mut Harness) {
         if self.acked <= self.start.index {
             return;
         }
         let index = Index(self.rng.between(self.start.index.0 + 1, self.acked.0));
-        if index < self.marks.base.index {
+        if index < self.hard_state.base.index {
             return;
         }
-        self.marks.base = self.base_at(index);
-        self.marks.commit = self.marks.commit.max(index);
-        self.marks.boot = rig.marks.boot;
-        rig.to.send(StoreIn::Mark(self.marks.clone()));
-        self.run_until(rig, |rig| rig.heard.iter().any(|out| matches!(out, StoreOut::Marked(_))));
-        rig.to.send(StoreIn::Recycle { below: index.next() });
+        self.hard_state.base = self.base_at(index);
+        self.hard_state.commit = self.hard_state.commit.max(index);
+        self.hard_state.boot = harness.hard_state.boot;
+        harness.tx.send(StoreIn::SaveHardState(self.hard_state.clone()));
+        self.run_until(harness, |harness| {
+            harness.outputs.iter().any(|out| matches!(out, StoreOut::HardStateSaved(_)))
+        });
+        harness.tx.send(StoreIn::Recycle { below: index.next() });
     }
 
-    fn restart(&mut self, rig: &mut Rig) {
+    fn restart(&mut self, harness: &mut Harness) {
         self.epoch += 1;
         let index = Index(self.last().0 + self.rng.below(10));
         let base = Base {
@@ -210,97 +235,108 @@ impl World {
             chain: Chain(u128::from(self.rng.next_u64())),
             ..Base::default()
         };
-        rig.to.send(StoreIn::Restart {
+        harness.tx.send(StoreIn::ResetLog {
             epoch: base.epoch,
             base,
-            config: quorate_base::Membership::of_voters(3),
-            config_at: Index(1),
+            config: quorate_base::Membership::with_voters(3),
+            config_index: Index(1),
         });
-        self.run_until(rig, |rig| rig.heard.iter().any(|out| matches!(out, StoreOut::Restarted { .. })));
+        self.run_until(harness, |harness| {
+            harness.outputs.iter().any(|out| matches!(out, StoreOut::LogReset { .. }))
+        });
         self.log.clear();
         (self.start, self.acked) = (base, index);
-        (self.marks.base, self.marks.commit, self.marks.history) = (base, index, base.epoch);
-        (rig.next, rig.chain, rig.durable) = (index.next(), base.chain, index);
+        (self.hard_state.base, self.hard_state.commit, self.hard_state.last_epoch) =
+            (base, index, base.epoch);
+        (harness.next_index, harness.chain, harness.durable) = (index.next(), base.chain, index);
     }
 
-    fn run_until(&mut self, rig: &mut Rig, done: impl Fn(&Rig) -> bool) {
-        rig.heard.clear();
-        rig.turn();
-        while !done(rig) {
-            assert!(!rig.disk.asked.is_empty(), "nothing is in flight and no answer came");
-            let nth = self.rng.below(rig.disk.asked.len() as u64) as usize;
-            rig.complete(nth);
+    fn run_until(&mut self, harness: &mut Harness, is_done: impl Fn(&Harness) -> bool) {
+        harness.outputs.clear();
+        harness.turn();
+        while !is_done(harness) {
+            assert!(!harness.disk.in_flight.is_empty(), "nothing is in flight and no answer came");
+            let index = self.rng.below(harness.disk.in_flight.len() as u64) as usize;
+            harness.complete(index);
         }
-        // Acknowledgements arrive before the awaited answer.
-        self.acked = self.acked.max(rig.durable.min(self.last()));
+        // Acknowledgements may have arrived before the awaited response.
+        self.acked = self.acked.max(harness.durable.min(self.last()));
     }
 
-    /// Opens the disk after a crash, compares the log with the model, then repairs and cuts unknown slots as peers would have
-    /// it done.
-    fn reopen(&mut self, disk: TestDisk, spoilt: Option<Index>, seed: u64) -> Rig {
-        let mut rig = Rig::new(disk, &self.params);
-        let log = rig.store.log();
-        for index in (log.first().0.max(self.start.index.0 + 1)..=self.acked.0).map(Index) {
+    /// Opens the disk after a crash and compares the log with the model. Then repairs or truncates unknown slots, as the replica
+    /// would with the help of its peers.
+    fn reopen(&mut self, disk: TestDisk, corrupted: Option<Index>, seed: u64) -> Harness {
+        let mut harness = Harness::new(disk, &self.params);
+        let log = harness.store.log();
+        for index in (log.first_index().0.max(self.start.index.0 + 1)..=self.acked.0).map(Index) {
             let slot = log.slot(index).unwrap_or_else(|| panic!("seed {seed}: acknowledged {index} denied"));
-            let whole = slot.is_present() || Some(index) == spoilt;
-            assert!(whole, "seed {seed}: acknowledged {index} unknown without damage");
+            let is_accounted_for = slot.is_present() || Some(index) == corrupted;
+            assert!(is_accounted_for, "seed {seed}: acknowledged {index} unknown without damage");
             assert_eq!(
-                slot.head,
-                Some(*self.batch_at(index).head()),
+                slot.header,
+                Some(*self.batch_at(index).header()),
                 "seed {seed}: {index} is another batch"
             );
         }
-        assert!(log.first() <= self.marks.base.index.next().max(self.start.index.next()));
+        assert!(log.first_index() <= self.hard_state.base.index.next().max(self.start.index.next()));
         for slot in log.slots().filter(|slot| !slot.is_present()) {
-            let torn = slot.state == SlotState::Unknown { torn: true };
-            assert!(torn || Some(slot.index) == spoilt, "seed {seed}: {}", slot.index);
+            let is_torn = slot.state == SlotState::Unknown { torn: true };
+            assert!(is_torn || Some(slot.index) == corrupted, "seed {seed}: {}", slot.index);
         }
-        assert!(log.last() <= self.last(), "seed {seed}: more than was ever appended");
-        if let Some(index) = spoilt.filter(|index| rig.find_damage().contains(index)) {
-            rig.to.send(StoreIn::Repair { batch: self.batch_at(index).clone() });
-            rig.settle();
+        assert!(log.last_index() <= self.last(), "seed {seed}: more than was ever appended");
+        if let Some(index) = corrupted.filter(|index| harness.find_damage().contains(index)) {
+            harness.tx.send(StoreIn::Repair { batch: self.batch_at(index).clone() });
+            harness.settle();
         }
-        // Cut the unacknowledged end from the first unknown slot on, as if other members had proved it absent.
-        let log = rig.store.log();
-        let sound = log.first_unknown().map_or(log.last(), Index::prev);
-        let last = log.last();
-        self.cut_model(sound);
-        (rig.next, rig.chain) = (
-            sound.next(),
-            if sound == self.start.index { self.start.chain } else { self.batch_at(sound).chain() },
+        // Truncate the unacknowledged tail from the first unknown slot, as if other members had proved that slot absent.
+        let log = harness.store.log();
+        let last_intact = log.first_unknown().map_or(log.last_index(), Index::prev);
+        let last = log.last_index();
+        self.truncate_model(last_intact);
+        (harness.next_index, harness.chain) = (
+            last_intact.next(),
+            if last_intact == self.start.index {
+                self.start.chain
+            } else {
+                self.batch_at(last_intact).chain()
+            },
         );
-        rig.durable = sound;
-        self.acked = sound;
-        self.marks = rig.marks.clone();
-        if sound < last {
+        harness.durable = last_intact;
+        self.acked = last_intact;
+        self.hard_state = harness.hard_state.clone();
+        if last_intact < last {
             self.epoch += 1;
-            rig.to.send(StoreIn::Cut { epoch: Epoch(self.epoch), after: sound });
-            self.run_until(&mut rig, |rig| {
-                rig.heard.iter().any(|out| matches!(out, StoreOut::CutDone { .. }))
+            harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after: last_intact });
+            self.run_until(&mut harness, |harness| {
+                harness.outputs.iter().any(|out| matches!(out, StoreOut::Truncated { .. }))
             });
         }
-        rig
+        harness
     }
 }
 
-/// Power fails at random moments, again and again, and a copy of an acknowledged batch is damaged: it is never reported absent.
+/// Repeatedly loses power at random moments and damages one copy of an acknowledged batch. No acknowledged batch may be reported
+/// absent.
 #[test]
 fn acknowledged_batches_survive_power_loss() {
-    let seen = power_loss(0..400);
-    let Seen { cuts, torn, wraps, repairs } = seen;
-    assert!(cuts > 50 && torn > 50 && wraps > 20 && repairs > 50, "the test tests: {seen:?}");
+    let coverage = run_power_loss(0..400);
+    let Coverage { truncations, torn_slots, wraps, repairs } = coverage;
+    assert!(
+        truncations > 50 && torn_slots > 50 && wraps > 20 && repairs > 50,
+        "the test tests: {coverage:?}"
+    );
 }
 
 #[derive(Debug, Default)]
-struct Seen {
-    cuts: usize,
-    torn: usize,
+struct Coverage {
+    truncations: usize,
+    torn_slots: usize,
     wraps: usize,
     repairs: usize,
 }
 
-fn power_loss(seeds: std::ops::Range<u64>) -> Seen {
-    let mut seen = Seen::default();
+fn run_power_loss(seeds: std::ops::Range<u64>) -> Coverage {
+    let mut coverage = Coverage::default();
     for seed in seeds {
         let params = Params::tiny();
         let mut world = World {
@@ -309,215 +345,233 @@ fn power_loss(seeds: std::ops::Range<u64>) -> Seen {
             log: Vec::new(),
             start: Base::default(),
             acked: Index(0),
-            marks: Marks::default(),
+            hard_state: HardState::default(),
             epoch: 1,
         };
-        let mut rig = Rig::new(new_disk(3, &params), &params);
-        world.marks = rig.marks.clone();
+        let mut harness = Harness::new(new_disk(3, &params), &params);
+        world.hard_state = harness.hard_state.clone();
         for _ in 0..6 {
             let turns = world.rng.between(1, 120);
-            world.work(&mut rig, turns);
-            let how = Crash { vanish: world.rng.unit() / 2.0, tear: world.rng.unit() / 2.0 };
+            world.run_random_steps(&mut harness, turns);
+            let crash_mode = CrashModel {
+                loss_probability: world.rng.next_f64() / 2.0,
+                tear_probability: world.rng.next_f64() / 2.0,
+            };
             let mut rng = world.rng.fork();
-            let promised = rig.heard.iter().rev().find_map(|out| match out {
-                StoreOut::Marked(marks) => Some(marks.promised),
+            let promised = harness.outputs.iter().rev().find_map(|out| match out {
+                StoreOut::HardStateSaved(hard_state) => Some(hard_state.promised),
                 _ => None,
             });
-            let held = rig.store.log().held(world.acked).and_then(|held| held.place);
-            let mut disk = rig.crash(&mut rng, how);
-            let mut spoilt = None;
-            if let Some(place) = held.filter(|_| rng.chance(0.3)) {
-                // Damage only one of its copies.
-                let body = rng.chance(0.7);
-                let offset = if body { place.body_offset() } else { place.frame_offset() };
-                spoil(&mut disk, place.file, offset, &mut rng);
-                spoilt = Some(world.acked).filter(|_| body);
+            let acked_entry =
+                harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
+            let mut disk = harness.crash(&mut rng, crash_mode);
+            let mut corrupted = None;
+            if let Some(location) = acked_entry.filter(|_| rng.chance(0.3)) {
+                // Damage either the batch's body or its frame, but not both.
+                let corrupt_body = rng.chance(0.7);
+                let offset = if corrupt_body { location.body_offset() } else { location.frame_offset() };
+                corrupt_page(&mut disk, location.file, offset, &mut rng);
+                corrupted = Some(world.acked).filter(|_| corrupt_body);
             }
-            let before = examine(&mut disk, &params, Expect::default()).unwrap();
-            assert!(before.sup.marks.promised >= promised.unwrap_or_default(), "seed {seed}");
-            seen.cuts += usize::from(before.report.cut.is_some());
-            seen.torn += before.report.unknown.len();
-            seen.wraps += usize::from(before.files.iter().any(|file| file.sequence > 8));
-            seen.repairs += usize::from(spoilt.is_some());
+            let recovered = examine(&mut disk, &params, ExpectedOwner::default()).unwrap();
+            assert!(recovered.superblock.hard_state.promised >= promised.unwrap_or_default(), "seed {seed}");
+            coverage.truncations += usize::from(recovered.report.truncation.is_some());
+            coverage.torn_slots += recovered.report.unknown_slots.len();
+            coverage.wraps += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
+            coverage.repairs += usize::from(corrupted.is_some());
             recovery_survives_its_own_crashes(&disk, &params, seed);
-            rig = world.reopen(disk, spoilt, seed);
+            harness = world.reopen(disk, corrupted, seed);
         }
     }
-    seen
+    coverage
 }
 
-/// If recovery is interrupted at any of its writes and repeated, it decides the same. Seed 74: a body that had been cut two
-/// eras earlier came back when the frames that named another batch in its place no longer counted.
+/// Recovery must reach the same result if it is interrupted at any of its writes and repeated. Seed 74: a body that was truncated
+/// two eras earlier reappeared once the frames of its replacement were no longer valid.
 fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64) {
-    let mut whole = disk.clone();
-    whole.writes = 0;
-    let reference = open(&mut whole, params, Expect::default(), 0).unwrap();
-    for stop in 1..=whole.writes {
-        let mut again = disk.clone();
-        again.writes_left = Some(stop);
-        open(&mut again, params, Expect::default(), 0).unwrap_err();
-        again.writes_left = None;
-        let opened = open(&mut again, params, Expect::default(), 0).unwrap();
-        // Rewriting a torn frame partly may complete it, and that frame may contain a higher watermark: seed 100.
-        let (known, knew) = (opened.log.watermark(), reference.log.watermark());
-        assert!(known >= knew, "seed {seed}, stopped at write {stop}");
-        let heads = |log: &Log| log.slots().map(|slot| (slot.head, slot.is_present())).collect::<Vec<_>>();
-        assert_eq!(heads(&opened.log), heads(&reference.log), "seed {seed}, stopped at write {stop}");
-        let same = opened.log.slots().eq(reference.log.slots());
-        assert!(same || known > knew, "seed {seed}, stopped at write {stop}");
+    let mut reference_disk = disk.clone();
+    reference_disk.writes = 0;
+    let reference = open(&mut reference_disk, params, ExpectedOwner::default(), 0).unwrap();
+    for crash_at_write in 1..=reference_disk.writes {
+        let mut crashed_disk = disk.clone();
+        crashed_disk.writes_left = Some(crash_at_write);
+        open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap_err();
+        crashed_disk.writes_left = None;
+        let opened = open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap();
+        // A partial rewrite may complete a torn frame, which may contain a higher watermark (seed 100).
+        let (watermark, reference_watermark) = (opened.log.watermark(), reference.log.watermark());
+        assert!(watermark >= reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
+        let headers =
+            |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
+        assert_eq!(
+            headers(&opened.log),
+            headers(&reference.log),
+            "seed {seed}, stopped at write {crash_at_write}"
+        );
+        let is_same = opened.log.slots().eq(reference.log.slots());
+        assert!(is_same || watermark > reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
     }
 }
 
-/// A batch that was cut is still intact after the one that replaced it: only chain and era show that it is no longer in the
-/// log.
+/// A truncated batch may remain intact on disk behind the new end of the log. Only its chain and era show that it is no longer
+/// valid.
 #[test]
 fn truncated_batches_do_not_reappear() {
-    leave_a_cut_batch_behind();
+    check_truncated_batch_is_ignored();
 }
 
-fn leave_a_cut_batch_behind() {
+fn check_truncated_batch_is_ignored() {
     let params = Params::tiny();
-    let mut rig = Rig::new(new_disk(3, &params), &params);
-    let batches: Vec<Batch> = (0..4).map(|_| rig.append(1, 300)).collect();
-    rig.to.send(StoreIn::Cut { epoch: Epoch(2), after: Index(2) });
-    (rig.next, rig.chain) = (Index(3), batches[1].chain());
-    let new = rig.append(2, 300);
-    rig.settle();
-    let mut disk = rig.disk;
-    // Damage the frame that was cut with it, too, so that no frame marks the batch as cut.
+    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let batches: Vec<Batch> = (0..4).map(|_| harness.append(1, 300)).collect();
+    harness.tx.send(StoreIn::Truncate { epoch: Epoch(2), after: Index(2) });
+    (harness.next_index, harness.chain) = (Index(3), batches[1].chain());
+    let new_batch = harness.append(2, 300);
+    harness.settle();
+    let mut disk = harness.disk;
+    // Also damage the truncated batch's frame, so that no frame shows that the batch was truncated.
     let slot = quorate_journal::layout::STATE_SLOTS as usize + 3;
     disk.files.get_mut(&File::Segment(0)).unwrap()[slot * PAGE + 9] ^= 1;
-    let (rig, report) = Rig::open(disk, &params);
-    assert_eq!((rig.store.log().last(), report.unknown.len()), (Index(3), 0));
-    assert_eq!(rig.store.log().slot(Index(3)).unwrap().head, Some(*new.head()));
+    let (harness, report) = Harness::open(disk, &params);
+    assert_eq!((harness.store.log().last_index(), report.unknown_slots.len()), (Index(3), 0));
+    assert_eq!(harness.store.log().slot(Index(3)).unwrap().header, Some(*new_batch.header()));
 }
 
-/// A directory that is foreign or unreadable is refused with a specific error, and not a byte of it is changed.
+/// Opening a foreign or unreadable directory must fail with a specific error and must not modify it.
 #[test]
 fn bad_directories_are_reported_and_left_unchanged() {
     let params = Params::tiny();
-    let (disk, _) = at_rest(3, &params, 5, 300);
-    let refuse = |disk: &TestDisk, expect: Expect| {
+    let (disk, _) = durable_log(3, &params, 5, 300);
+    let open_error = |disk: &TestDisk, expect: ExpectedOwner| {
         let mut disk = TestDisk { writes: 0, ..disk.clone() };
-        let before = disk.files.clone();
+        let files_before = disk.files.clone();
         let error = open(&mut disk, &params, expect, 0).unwrap_err();
-        assert!(disk.files == before && disk.writes == 0, "{error}: something was written");
+        assert!(disk.files == files_before && disk.writes == 0, "{error}: something was written");
         error
     };
-    let nobody = Expect::default();
-    assert_eq!(refuse(&TestDisk::default(), nobody), OpenError::NotFormatted);
+    let any_identity = ExpectedOwner::default();
+    assert_eq!(open_error(&TestDisk::default(), any_identity), OpenError::NotFormatted);
 
     let mut foreign = TestDisk::default();
-    foreign.files.insert(File::Super, b"something else entirely\n".repeat(2000));
-    assert_eq!(refuse(&foreign, nobody), OpenError::Strange { file: File::Super, offset: 0 });
+    foreign.files.insert(File::Superblock, b"something else entirely\n".repeat(2000));
+    assert_eq!(
+        open_error(&foreign, any_identity),
+        OpenError::ForeignFile { file: File::Superblock, offset: 0 }
+    );
 
     let mut unfinished = new_disk(3, &params);
-    unfinished.files.get_mut(&File::Super).unwrap().fill(0);
-    assert_eq!(refuse(&unfinished, nobody), OpenError::Unfinished);
+    unfinished.files.get_mut(&File::Superblock).unwrap().fill(0);
+    assert_eq!(open_error(&unfinished, any_identity), OpenError::FormatInterrupted);
     let mut wiped = disk.clone();
-    wiped.files.get_mut(&File::Super).unwrap().fill(0);
-    assert!(matches!(refuse(&wiped, nobody), OpenError::SuperDamaged { .. }), "its log is in use");
-
-    let other = quorate_base::ClusterId(99);
-    let error = refuse(&disk, Expect { cluster: Some(other), node: None });
+    wiped.files.get_mut(&File::Superblock).unwrap().fill(0);
     assert!(
-        matches!(error, OpenError::OtherCluster { file: File::Super, expected, .. } if expected == other)
+        matches!(open_error(&wiped, any_identity), OpenError::SuperblockDamaged { .. }),
+        "its log is in use"
     );
-    let error = refuse(&disk, Expect { cluster: None, node: Some(quorate_base::NodeId(2)) });
-    assert!(matches!(error, OpenError::OtherNode { file: File::Super, .. }), "{error}");
 
-    // A segment of another cluster among ours.
+    let other_cluster = quorate_base::ClusterId(99);
+    let error = open_error(&disk, ExpectedOwner { cluster: Some(other_cluster), node: None });
+    assert!(
+        matches!(error, OpenError::WrongCluster { file: File::Superblock, expected, .. } if expected == other_cluster)
+    );
+    let error = open_error(&disk, ExpectedOwner { cluster: None, node: Some(quorate_base::NodeId(2)) });
+    assert!(matches!(error, OpenError::WrongNode { file: File::Superblock, .. }), "{error}");
+
+    // One segment belongs to another cluster.
     let mut mixed = disk.clone();
-    let mut theirs = TestDisk::default();
-    theirs.files.insert(File::Segment(0), disk.files[&File::Segment(0)].clone());
-    let page = &mut theirs.files.get_mut(&File::Segment(0)).unwrap()[2 * PAGE..3 * PAGE];
+    let mut other_disk = TestDisk::default();
+    other_disk.files.insert(File::Segment(0), disk.files[&File::Segment(0)].clone());
+    let page = &mut other_disk.files.get_mut(&File::Segment(0)).unwrap()[2 * PAGE..3 * PAGE];
     page[16] ^= 1;
-    let crc = quorate_base::sum::crc32c(&page[8..]);
+    let crc = quorate_base::checksum::crc32c(&page[8..]);
     page[4..8].copy_from_slice(&crc.to_le_bytes());
-    mixed.files.extend(theirs.files);
-    let error = refuse(&mixed, nobody);
-    assert!(matches!(error, OpenError::OtherCluster { file: File::Segment(0), offset: 8192, .. }), "{error}");
+    mixed.files.extend(other_disk.files);
+    let error = open_error(&mixed, any_identity);
+    assert!(matches!(error, OpenError::WrongCluster { file: File::Segment(0), offset: 8192, .. }), "{error}");
 
     // Written by a newer release.
-    for (file, at) in [(File::Super, 0), (File::Segment(0), 2 * PAGE)] {
+    for (file, offset) in [(File::Superblock, 0), (File::Segment(0), 2 * PAGE)] {
         let mut newer = disk.clone();
-        let len = if file == File::Super { quorate_journal::COPY } else { PAGE };
-        let block = &mut newer.files.get_mut(&file).unwrap()[at..at + len];
+        let len = if file == File::Superblock { quorate_journal::COPY_BYTES } else { PAGE };
+        let block = &mut newer.files.get_mut(&file).unwrap()[offset..offset + len];
         block[8] = 9;
-        let crc = quorate_base::sum::crc32c(&block[8..]);
+        let crc = quorate_base::checksum::crc32c(&block[8..]);
         block[4..8].copy_from_slice(&crc.to_le_bytes());
-        let expected = OpenError::Format {
+        let expected = OpenError::UnsupportedFormat {
             file,
-            offset: at as u64,
+            offset: offset as u64,
             found: 9,
-            known: if file == File::Super { 3 } else { 1 },
-            wrote: quorate_base::Build::this(),
-            here: quorate_base::Build::this(),
+            supported: if file == File::Superblock { 3 } else { 1 },
+            written_by: quorate_base::Build::current(),
+            current_build: quorate_base::Build::current(),
         };
-        assert_eq!(refuse(&newer, nobody), expected);
+        assert_eq!(open_error(&newer, any_identity), expected);
     }
 
-    // An old superblock, put back.
-    let mut rig = Rig::new(disk.clone(), &params);
-    (0..3).for_each(|_| drop(rig.append(1, 300)));
-    rig.settle();
-    let mut old = rig.disk;
-    old.files.insert(File::Super, disk.files[&File::Super].clone());
-    assert!(matches!(refuse(&old, nobody), OpenError::RolledBack { .. }));
+    // The superblock was restored from an old copy.
+    let mut harness = Harness::new(disk.clone(), &params);
+    (0..3).for_each(|_| drop(harness.append(1, 300)));
+    harness.settle();
+    let mut old = harness.disk;
+    old.files.insert(File::Superblock, disk.files[&File::Superblock].clone());
+    assert!(matches!(open_error(&old, any_identity), OpenError::RolledBack { .. }));
 
     let mut read_only = disk.clone();
     read_only.read_only = true;
-    let error = refuse(&read_only, nobody);
+    let error = open_error(&read_only, any_identity);
     assert!(error.to_string().contains("read-only") && error.to_string().contains("super"), "{error}");
 
-    let config = quorate_base::Membership::of_voters(3);
-    let mut again = disk.clone();
+    let config = quorate_base::Membership::with_voters(3);
+    let mut formatted_disk = disk.clone();
     let error = quorate_journal::format(
-        &mut again,
-        other,
+        &mut formatted_disk,
+        other_cluster,
         quorate_base::MemberId { id: quorate_base::NodeId(1), incarnation: quorate_base::Incarnation(1) },
         config,
         quorate_base::BootCount(0),
         &params,
     )
     .unwrap_err();
-    assert!(matches!(error, OpenError::Exists { .. }) && again.files == disk.files);
+    assert!(matches!(error, OpenError::Exists { .. }) && formatted_disk.files == disk.files);
 }
 
 /// For every planted bug of the journal one of these properties fails.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use damage::{damage_one_copy_each, flip_every_byte, flip_every_byte_alone};
+    use damage::{damage_one_copy_each, flip_every_byte, flip_every_byte_single_node};
     use quorate_base::planted::{Bug, choose};
-    let silent = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
-    let found = |bug, property: fn()| {
+    let is_detected = |bug, property: fn()| {
         choose(Some(bug));
-        let red = std::panic::catch_unwind(property).is_err();
+        let panicked = std::panic::catch_unwind(property).is_err();
         choose(None);
-        red
+        panicked
     };
-    let power: fn() = || _ = power_loss(0..100);
-    let one_copy: fn() = || damage_one_copy_each(20);
+    let power_loss_check: fn() = || _ = run_power_loss(0..100);
+    let one_copy_check: fn() = || damage_one_copy_each(20);
     let cases: [(Bug, fn()); 14] = [
-        (Bug::SkipChainCheck, leave_a_cut_batch_behind),
-        (Bug::AckBeforeFlush, power),
-        (Bug::AckWithGap, power),
-        (Bug::AckWithoutHeader, power),
-        (Bug::LateWriteOnReusedSlot, power),
-        (Bug::SkipCompletionFence, power),
-        (Bug::MarkBeforeFlush, power),
-        (Bug::RecycleTooMuch, power),
-        (Bug::OldestSuperblock, power),
-        (Bug::OverwriteSuperblock, power),
+        (Bug::SkipChainCheck, check_truncated_batch_is_ignored),
+        (Bug::AckBeforeFlush, power_loss_check),
+        (Bug::AckWithGap, power_loss_check),
+        (Bug::AckWithoutHeader, power_loss_check),
+        (Bug::LateWriteOnReusedSlot, power_loss_check),
+        (Bug::SkipCompletionFence, power_loss_check),
+        (Bug::MarkBeforeFlush, power_loss_check),
+        (Bug::RecycleTooMuch, power_loss_check),
+        (Bug::OldestSuperblock, power_loss_check),
+        (Bug::OverwriteSuperblock, power_loss_check),
         (Bug::NackCorruptSlot, flip_every_byte),
-        (Bug::CutAtFirstBadSum, one_copy),
-        (Bug::SkipPositionCheck, one_copy),
-        (Bug::IgnoreWatermark, flip_every_byte_alone),
+        (Bug::CutAtFirstBadSum, one_copy_check),
+        (Bug::SkipPositionCheck, one_copy_check),
+        (Bug::IgnoreWatermark, flip_every_byte_single_node),
     ];
-    let missed: Vec<Bug> =
-        cases.into_iter().filter(|&(bug, property)| !found(bug, property)).map(|(bug, _)| bug).collect();
-    std::panic::set_hook(silent);
+    let missed: Vec<Bug> = cases
+        .into_iter()
+        .filter(|&(bug, property)| !is_detected(bug, property))
+        .map(|(bug, _)| bug)
+        .collect();
+    std::panic::set_hook(previous_hook);
     assert!(missed.is_empty(), "not found: {missed:?}");
 }

@@ -2,49 +2,57 @@
 
 use quorate_state::TableKey;
 
-use super::{Act, Auth, Permission, Users, key, tag};
+use super::{Auth, AuthOp, AuthSnapshot, Permission, key, tag};
 use crate::machine::LIMITS_LEVEL;
 use crate::reply::Status;
 
-/// The bytes of a user's roles or of a role's permissions. Each is one record, which every grant writes again.
+/// The maximum size of a user's role list or a role's permission list. Each list is one record, which every grant rewrites.
 const RECORD_MAX: usize = 1 << 20;
-/// What an item of such a list takes besides its texts, at most.
-const ITEM: usize = 20;
+/// The maximum encoding overhead of one role or permission in such a list.
+const ITEM_OVERHEAD_BYTES: usize = 20;
 
 fn check_name(name: &[u8]) -> Result<(), Status> {
     TableKey::new(&key(tag::USER, name)).map(drop).map_err(|_| Status::TooLarge)
 }
 
-impl Users {
+impl AuthSnapshot {
     pub(super) fn check_names(&self) -> Result<(), Status> {
         let (users, roles) = (self.users.iter().map(|user| &user.0), self.roles.iter().map(|role| &role.0));
         users.chain(roles).try_for_each(|name| check_name(name))
     }
 }
 
-impl Act {
+impl AuthOp {
     /// Whether the command with this payload can make the state larger.
-    pub fn adds(payload: &[u8]) -> bool {
+    pub fn adds_data(payload: &[u8]) -> bool {
         matches!(
-            Act::decode(payload),
-            Some(Act::UserAdd { .. } | Act::UserGrant { .. } | Act::RoleAdd { .. } | Act::RoleGrant { .. })
+            AuthOp::decode(payload),
+            Some(
+                AuthOp::UserAdd { .. }
+                    | AuthOp::UserGrant { .. }
+                    | AuthOp::RoleAdd { .. }
+                    | AuthOp::RoleGrant { .. }
+            )
         )
     }
 
     pub(super) fn check_size(&self, auth: &Auth, level: u16) -> Result<(), Status> {
-        let record = match self {
-            Act::UserAdd { name, .. } | Act::RoleAdd { name } => return check_name(name),
-            Act::UserGrant { name, role } => {
-                let held = auth.users.get(name).into_iter().flat_map(|user| &user.roles);
-                held.chain([role]).map(|role| ITEM + role.len()).sum()
+        let record_bytes = match self {
+            AuthOp::UserAdd { name, .. } | AuthOp::RoleAdd { name } => return check_name(name),
+            AuthOp::UserGrant { name, role } => {
+                let existing = auth.users.get(name).into_iter().flat_map(|user| &user.roles);
+                existing.chain([role]).map(|role| ITEM_OVERHEAD_BYTES + role.len()).sum()
             }
-            Act::RoleGrant { name, permission } => {
-                let held = auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
-                held.chain(permission).map(|Permission { key, end, .. }| ITEM + key.len() + end.len()).sum()
+            AuthOp::RoleGrant { name, permission } => {
+                let existing = auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
+                existing
+                    .chain(permission)
+                    .map(|Permission { key, end, .. }| ITEM_OVERHEAD_BYTES + key.len() + end.len())
+                    .sum()
             }
             _ => 0,
         };
-        if level >= LIMITS_LEVEL && record > RECORD_MAX { Err(Status::TooLarge) } else { Ok(()) }
+        if level >= LIMITS_LEVEL && record_bytes > RECORD_MAX { Err(Status::TooLarge) } else { Ok(()) }
     }
 }
 
@@ -59,15 +67,15 @@ mod tests {
     fn a_role_cannot_grow_without_bound() {
         let mut kv = Kv::new();
         kv.level = LIMITS_LEVEL;
-        let mut run = |act: Act| {
-            let mut effects = Effects::of(true);
-            kv.act(0, &act.encode(), quorate_base::Nanos(0), &mut effects);
-            Reply::take(&mut &effects.reply[..]).unwrap().status
+        let mut run = |op: AuthOp| {
+            let mut effects = Effects::new(true);
+            kv.apply_auth(0, &op.encode(), quorate_base::Nanos(0), &mut effects);
+            Reply::decode(&mut &effects.reply[..]).unwrap().status
         };
-        run(Act::RoleAdd { name: b"r".into() });
+        run(AuthOp::RoleAdd { name: b"r".into() });
         let grant = |byte| {
             let permission = Some(Permission { key: vec![byte; 400_000], ..Permission::default() });
-            run(Act::RoleGrant { name: b"r".into(), permission })
+            run(AuthOp::RoleGrant { name: b"r".into(), permission })
         };
         assert_eq!([1, 2, 3].map(grant), [Status::Ok, Status::Ok, Status::TooLarge]);
     }

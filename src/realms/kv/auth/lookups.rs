@@ -2,31 +2,31 @@
 
 use quorate_base::Nanos;
 
-use super::{Act, Auth};
+use super::{Auth, AuthOp};
 use crate::Status;
 
 impl Auth {
     /// Appends the body of the reply.
-    pub fn look_up(&self, act: Act, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
-        match act {
-            Act::Status => {
+    pub fn lookup(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
+        match op {
+            AuthOp::Status => {
                 out.push(u8::from(self.settings.enabled));
                 out.extend_from_slice(&self.settings.revision.to_le_bytes());
             }
-            Act::Hash { name } => {
-                if !self.is_on() {
-                    return Err(Status::AuthOff);
+            AuthOp::GetPasswordHash { name } => {
+                if !self.is_enabled() {
+                    return Err(Status::AuthNotEnabled);
                 }
                 out.extend_from_slice(&self.users.get(&name).ok_or(Status::AuthFailed)?.hash);
             }
-            Act::Login { name, hash } => {
+            AuthOp::Login { name, hash } => {
                 let user = self.users.get(&name).filter(|user| user.hash == hash && self.settings.enabled);
                 let id = user.ok_or(Status::AuthFailed)?.id;
-                out.extend_from_slice(&self.token(id, now));
+                out.extend_from_slice(&self.issue_token(id, now));
             }
-            Act::Who { name, hash } => {
+            AuthOp::LookupUser { name, hash } => {
                 let user = match (self.users.get(&name), hash) {
-                    _ if !self.is_on() => 0,
+                    _ if !self.is_enabled() => 0,
                     (Some(user), Some(hash)) if user.hash != hash => return Err(Status::AuthFailed),
                     (Some(user), _) => user.id,
                     (None, _) => return Err(Status::Denied),
@@ -34,9 +34,9 @@ impl Auth {
                 out.extend_from_slice(&user.to_le_bytes());
                 out.extend_from_slice(&self.settings.revision.to_le_bytes());
             }
-            Act::Resolve { token } => {
-                if self.is_on() {
-                    let (user, age) = self.resolve(&token, now).ok_or(Status::BadToken)?;
+            AuthOp::ResolveToken { token } => {
+                if self.is_enabled() {
+                    let (user, age) = self.resolve_token(&token, now).ok_or(Status::BadToken)?;
                     out.extend_from_slice(&user.to_le_bytes());
                     out.extend_from_slice(&age.0.to_le_bytes());
                 } else {

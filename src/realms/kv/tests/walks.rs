@@ -1,29 +1,33 @@
-//! Walks over the history of a picture: what they yield, and how long one slice takes.
+//! Tests walks over the history of a `ReadView`: the changes that they yield, and the duration of each step.
 
 use std::time::{Duration, Instant};
 
 use super::*;
 
-const SLICE_VISITS: usize = 1_000;
+const STEP_VISITS: usize = 1_000;
 
 /// Compares two passes of a walk with the model.
 pub fn check_walk(kv: &Kv, model: &Model) {
-    let mut expected = listed(&model.span(b"\0", b"\0", model.compacted));
-    expected.extend(listed(model.events(model.compacted + 1)));
-    let (picture, mut walk) = (kv.picture(), Walk::default());
+    let mut expected = clone_records(&model.records_in(b"\0", b"\0", model.compacted));
+    expected.extend(clone_records(model.events(model.compacted + 1)));
+    let (view, mut cursor) = (kv.read_view(), HistoryCursor::default());
     for _ in 0..2 {
         let (mut records, mut last) = (Vec::new(), (0, 0));
-        let mut check = |past: &Past<'_>| {
-            assert!(std::mem::replace(&mut last, past.revision) < past.revision);
-            records.push(rec(past.record));
+        let mut check = |change: &KeyChange<'_>| {
+            assert!(std::mem::replace(&mut last, change.revision) < change.revision);
+            records.push(to_model_record(change.record));
             for revision in model.compacted..=model.revision {
-                let newest = model.at(past.record.key, revision).map(Rc::as_ref);
-                assert_eq!(past.is_newest(revision), newest == records.last(), "{past:?} at {revision}");
+                let newest = model.get_at(change.record.key, revision).map(Rc::as_ref);
+                assert_eq!(
+                    change.is_current_at(revision),
+                    newest == records.last(),
+                    "{change:?} at {revision}"
+                );
             }
         };
-        while !picture.walk(&mut walk, &mut 7, &mut check) {}
-        assert_eq!(by_revision(records), by_revision(expected.clone()));
-        walk.rewind();
+        while !view.walk(&mut cursor, &mut 7, &mut check) {}
+        assert_eq!(sort_by_revision(records), sort_by_revision(expected.clone()));
+        cursor.rewind();
     }
 }
 
@@ -38,56 +42,56 @@ fn compact(kv: &mut Kv) {
     apply(kv, &Op::Compact { revision });
 }
 
-/// Regression: a slice had a thousand values, however large they were.
+/// Regression: a step returned 1,000 values regardless of their size.
 #[test]
-fn a_slice_is_bounded_in_bytes() {
+fn step_size_is_limited_in_bytes() {
     let mut kv = Kv::new();
     write(&mut kv, 0..40, 300_000);
     compact(&mut kv);
     write(&mut kv, 20..60, 300_000);
-    let (picture, mut walk, mut is_over) = (kv.picture(), Walk::default(), false);
-    while !is_over {
+    let (view, mut cursor, mut is_done) = (kv.read_view(), HistoryCursor::default(), false);
+    while !is_done {
         let mut bytes = 0;
-        is_over = picture.walk(&mut walk, &mut { SLICE_VISITS }, |past| bytes += past.record.value.len());
+        is_done = view.walk(&mut cursor, &mut { STEP_VISITS }, |change| bytes += change.record.value.len());
         assert!(bytes < 2 << 20, "{bytes} bytes in one slice");
     }
 }
 
-/// Checks that no slice takes a large share of the walk's time. Each counts with its minimum over several walks, because other
-/// threads can take the core at any moment.
-fn assert_even_slices(kv: &Kv) {
-    let (picture, mut times) = (kv.picture(), Vec::new());
+/// Checks that no step takes a large share of the walk's time. Uses each step's minimum over several walks, because the thread
+/// can be preempted at any moment.
+fn assert_even_steps(kv: &Kv) {
+    let (view, mut times) = (kv.read_view(), Vec::new());
     for _ in 0..5 {
-        let mut walk = Walk::default();
-        for slice in 0.. {
-            let begin = Instant::now();
-            let is_over = picture.walk(&mut walk, &mut { SLICE_VISITS }, |_| {});
-            times.resize(times.len().max(slice + 1), Duration::MAX);
-            times[slice] = times[slice].min(begin.elapsed());
-            if is_over {
+        let mut cursor = HistoryCursor::default();
+        for step in 0.. {
+            let start = Instant::now();
+            let is_done = view.walk(&mut cursor, &mut { STEP_VISITS }, |_| {});
+            times.resize(times.len().max(step + 1), Duration::MAX);
+            times[step] = times[step].min(start.elapsed());
+            if is_done {
                 break;
             }
         }
     }
-    let (longest, whole) = (*times.iter().max().unwrap(), times.iter().sum::<Duration>());
-    assert!(longest < whole / 20, "one of {} slices takes {longest:?} of {whole:?}", times.len());
+    let (longest, total) = (*times.iter().max().unwrap(), times.iter().sum::<Duration>());
+    assert!(longest < total / 20, "one of {} slices takes {longest:?} of {total:?}", times.len());
 }
 
-/// Regression: one slice stepped through all versions of a thousand keys.
+/// Regression: a single step visited all versions of 1,000 keys.
 #[test]
-fn keys_with_many_versions_make_no_long_slice() {
+fn many_versions_cause_no_long_step() {
     let mut kv = Kv::new();
     write(&mut kv, 0..100, 8);
     compact(&mut kv);
     write(&mut kv, (0..200_000).map(|n| n % 100), 8);
-    assert_even_slices(&kv);
+    assert_even_steps(&kv);
 }
 
-/// Regression: one slice sorted all keys by their revisions.
+/// Regression: a single step sorted all keys by revision.
 #[test]
-fn many_keys_make_no_long_slice() {
+fn many_keys_cause_no_long_step() {
     let mut kv = Kv::new();
     write(&mut kv, (0..200_000u32).map(|n| n.wrapping_mul(0x9e37_79b1)), 8);
     compact(&mut kv);
-    assert_even_slices(&kv);
+    assert_even_steps(&kv);
 }

@@ -2,19 +2,19 @@
 //!
 //! ```text
 //! "ZKLG", version 2 i32, database i64
-//! entries: Adler-32 i64 over the bytes, bytes, 'B'; zeros up to the size that was allocated
-//! bytes = session i64, number i32, zxid i64, time i64, kind i32, record, perhaps digest (version i32, i64)
+//! each entry: Adler-32 of the body i64, length i32, body, 'B'; then zeros up to the preallocated size
+//! body = session i64, cxid i32, zxid i64, time i64, kind i32, record, optional digest (version i32, value i64)
 //! ```
 
-use super::{Damaged, adler32, list_of};
-use crate::tree::jute::{self, Malformed, Reader, strings};
+use super::{ImportError, acl_or_open, adler32};
+use crate::tree::jute::{self, DecodeError, Reader, strings};
 use crate::tree::ops::op;
 
 const MAGIC: i32 = i32::from_be_bytes(*b"ZKLG");
 const VERSION: i32 = 2;
-const HEAD: usize = 16;
-const CONTAINER: i64 = i64::MIN;
-const TTL: i64 = -1 << 56;
+const HEADER_BYTES: usize = 16;
+const CONTAINER_OWNER: i64 = i64::MIN;
+const TTL_OWNER_MASK: i64 = -1 << 56;
 
 /// One transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,21 +49,21 @@ pub enum Txn<'a> {
         acl: Vec<u8>,
         version: i32,
     },
-    Open {
+    CreateSession {
         timeout_ms: i32,
     },
-    Close {
+    CloseSession {
         paths: Vec<&'a [u8]>,
     },
     Multi(Vec<Txn<'a>>),
     /// A successful `check`, which changes nothing.
-    Nothing,
+    Check,
     Failed,
 }
 
 /// The next item in a log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next<'a> {
+pub enum LogItem<'a> {
     Entry(Entry<'a>),
     /// The regular end of the file.
     End,
@@ -71,66 +71,66 @@ pub enum Next<'a> {
     Torn,
 }
 
-/// Walks a log file.
-pub struct Log<'a> {
+/// Reads the entries of a log file in order.
+pub struct LogReader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl<'a> Log<'a> {
+impl<'a> LogReader<'a> {
     /// Returns `None` for an empty file, which ZooKeeper leaves if it stops before the first write.
-    pub fn open(bytes: &'a [u8]) -> Result<Option<Log<'a>>, Damaged> {
+    pub fn open(bytes: &'a [u8]) -> Result<Option<LogReader<'a>>, ImportError> {
         if bytes.iter().all(|&byte| byte == 0) {
             return Ok(None);
         }
         let mut reader = Reader::new(bytes);
-        let short = |why| Damaged::malformed(0, why);
-        let (magic, version) = (reader.i32().map_err(short)?, reader.i32().map_err(short)?);
-        reader.i64().map_err(short)?;
+        let header_error = |error| ImportError::malformed(0, error);
+        let (magic, version) = (reader.i32().map_err(header_error)?, reader.i32().map_err(header_error)?);
+        reader.i64().map_err(header_error)?;
         if magic != MAGIC {
-            return Err(Damaged::new(0, "not a ZooKeeper log: the file does not begin with ZKLG"));
+            return Err(ImportError::new(0, "not a ZooKeeper log: the file does not begin with ZKLG"));
         }
         if version != VERSION {
-            return Err(Damaged::new(4, format!("unsupported format {version}; expected {VERSION}")));
+            return Err(ImportError::new(4, format!("unsupported format {version}; expected {VERSION}")));
         }
-        Ok(Some(Log { bytes, at: HEAD }))
+        Ok(Some(LogReader { bytes, offset: HEADER_BYTES }))
     }
 
-    /// Where the next entry begins.
+    /// The file offset of the next entry.
     pub fn offset(&self) -> u64 {
-        self.at as u64
+        self.offset as u64
     }
 
-    pub fn step(&mut self) -> Result<Next<'a>, Damaged> {
-        let rest = &self.bytes[self.at..];
-        let Some((head, tail)) = rest.split_first_chunk::<12>() else {
-            return Ok(if rest.iter().all(|&byte| byte == 0) { Next::End } else { Next::Torn });
+    pub fn next_item(&mut self) -> Result<LogItem<'a>, ImportError> {
+        let rest = &self.bytes[self.offset..];
+        let Some((header, tail)) = rest.split_first_chunk::<12>() else {
+            return Ok(if rest.iter().all(|&byte| byte == 0) { LogItem::End } else { LogItem::Torn });
         };
-        let sum = i64::from_be_bytes(head[..8].try_into().expect("eight bytes"));
-        let length = i32::from_be_bytes(head[8..].try_into().expect("four bytes"));
+        let checksum = i64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
+        let length = i32::from_be_bytes(header[8..].try_into().expect("four bytes"));
         if length == 0 {
-            return Ok(if rest.iter().all(|&byte| byte == 0) { Next::End } else { Next::Torn });
+            return Ok(if rest.iter().all(|&byte| byte == 0) { LogItem::End } else { LogItem::Torn });
         }
-        let Some((body, mark)) =
+        let Some((body, end_marker)) =
             usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length))
         else {
-            return Ok(Next::Torn);
+            return Ok(LogItem::Torn);
         };
-        if mark.first() != Some(&b'B') {
-            return Ok(Next::Torn);
+        if end_marker.first() != Some(&b'B') {
+            return Ok(LogItem::Torn);
         }
-        let found = adler32(body);
-        if found != sum {
-            let what = format!("the entry has checksum {found:#x}, but its header says {sum:#x}");
-            return Err(Damaged::new(self.at, what));
+        let actual = adler32(body);
+        if actual != checksum {
+            let reason = format!("the entry has checksum {actual:#x}, but its header says {checksum:#x}");
+            return Err(ImportError::new(self.offset, reason));
         }
-        let entry = entry(body).map_err(|why| Damaged::malformed(self.at + 12, why))?;
-        self.at += 12 + body.len() + 1;
-        Ok(Next::Entry(entry))
+        let entry = parse_entry(body).map_err(|error| ImportError::malformed(self.offset + 12, error))?;
+        self.offset += 12 + body.len() + 1;
+        Ok(LogItem::Entry(entry))
     }
 }
 
-fn entry(body: &[u8]) -> jute::Result<Entry<'_>> {
+fn parse_entry(body: &[u8]) -> jute::Result<Entry<'_>> {
     let mut reader = Reader::new(body);
     let session = reader.i64()?;
     reader.i32()?;
@@ -140,11 +140,11 @@ fn entry(body: &[u8]) -> jute::Result<Entry<'_>> {
             let parts = (0..reader.count(8)?).map(|_| {
                 let kind = reader.i32()?;
                 let record = reader.bytes()?.unwrap_or_default();
-                txn(kind, &mut Reader::new(record), true)
+                parse_txn(kind, &mut Reader::new(record), true)
             });
             Txn::Multi(parts.collect::<jute::Result<_>>()?)
         }
-        kind => txn(kind, &mut reader, false)?,
+        kind => parse_txn(kind, &mut reader, false)?,
     };
     let digest = match reader.rest().len() {
         12 if reader.i32()? == 2 => Some(reader.i64()? as u64),
@@ -153,23 +153,23 @@ fn entry(body: &[u8]) -> jute::Result<Entry<'_>> {
     Ok(Entry { session, zxid, time, txn, digest })
 }
 
-/// Decodes a transaction record. `alone` means that no digest follows, so the length identifies old formats.
-fn txn<'a>(kind: i32, reader: &mut Reader<'a>, alone: bool) -> jute::Result<Txn<'a>> {
+/// Decodes a transaction record. `in_multi` means that no digest follows, so the length identifies old formats.
+fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, in_multi: bool) -> jute::Result<Txn<'a>> {
     let path = |reader: &mut Reader<'a>| reader.bytes().map(Option::unwrap_or_default);
     Ok(match kind {
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
             let (path, data) = (path(reader)?, reader.bytes()?);
-            let acl = list_of(reader.acl_vector()?);
+            let acl = acl_or_open(reader.acl_vector()?);
             let ephemeral = matches!(kind, op::CREATE | op::CREATE2) && reader.bool()?;
             // Releases before 3.4 did not write this field.
             let parent_cversion = match reader.rest().len() {
                 0 => -1,
-                _ if alone || reader.rest().len() >= 4 => reader.i32()?,
-                _ => return Err(Malformed::Short),
+                _ if in_multi || reader.rest().len() >= 4 => reader.i32()?,
+                _ => return Err(DecodeError::Truncated),
             };
             let owner = match kind {
-                op::CREATE_CONTAINER => Some(CONTAINER),
-                op::CREATE_TTL => Some(TTL | reader.i64()?),
+                op::CREATE_CONTAINER => Some(CONTAINER_OWNER),
+                op::CREATE_TTL => Some(TTL_OWNER_MASK | reader.i64()?),
                 _ if ephemeral => None,
                 _ => Some(0),
             };
@@ -179,31 +179,33 @@ fn txn<'a>(kind: i32, reader: &mut Reader<'a>, alone: bool) -> jute::Result<Txn<
         op::SET_DATA | op::RECONFIG => {
             Txn::SetData { path: path(reader)?, data: reader.bytes()?, version: reader.i32()? }
         }
-        op::SET_ACL => {
-            Txn::SetAcl { path: path(reader)?, acl: list_of(reader.acl_vector()?), version: reader.i32()? }
-        }
+        op::SET_ACL => Txn::SetAcl {
+            path: path(reader)?,
+            acl: acl_or_open(reader.acl_vector()?),
+            version: reader.i32()?,
+        },
         op::CHECK => {
             path(reader)?;
             reader.i32()?;
-            Txn::Nothing
+            Txn::Check
         }
-        op::OPEN_SESSION => Txn::Open { timeout_ms: reader.i32()? },
+        op::OPEN_SESSION => Txn::CreateSession { timeout_ms: reader.i32()? },
         op::CLOSE_SESSION => {
             // Releases before 3.6 wrote no paths. In that case at most a digest remains.
-            let mut ahead = *reader;
-            let paths = match ahead.string_vector() {
-                Ok(vector) if matches!(ahead.rest().len(), 0 | 12) => {
-                    *reader = ahead;
+            let mut lookahead = *reader;
+            let paths = match lookahead.string_vector() {
+                Ok(vector) if matches!(lookahead.rest().len(), 0 | 12) => {
+                    *reader = lookahead;
                     strings(vector).collect()
                 }
                 _ => Vec::new(),
             };
-            Txn::Close { paths }
+            Txn::CloseSession { paths }
         }
         op::ERROR => {
             reader.i32()?;
             Txn::Failed
         }
-        kind => return Err(Malformed::Multi(kind)),
+        kind => return Err(DecodeError::BadMultiOp(kind)),
     })
 }

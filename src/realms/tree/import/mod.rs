@@ -13,25 +13,25 @@ use std::rc::Rc;
 use log::{Entry, Txn};
 use quorate_base::Nanos;
 
-use super::jute::Malformed;
-use super::node::{Head, Kind};
+use super::jute::DecodeError;
+use super::node::{NodeKind, NodeMeta};
 use super::{Tree, acl, paths, store::PATH_MAX};
 
 /// A ZooKeeper file is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("offset {offset}: {what}")]
-pub struct Damaged {
+#[error("offset {offset}: {reason}")]
+pub struct ImportError {
     pub offset: u64,
-    pub what: String,
+    pub reason: String,
 }
 
-impl Damaged {
-    fn new(offset: usize, what: impl Into<String>) -> Damaged {
-        Damaged { offset: offset as u64, what: what.into() }
+impl ImportError {
+    fn new(offset: usize, reason: impl Into<String>) -> ImportError {
+        ImportError { offset: offset as u64, reason: reason.into() }
     }
 
-    fn malformed(offset: usize, why: Malformed) -> Damaged {
-        Damaged::new(offset, why.to_string())
+    fn malformed(offset: usize, error: DecodeError) -> ImportError {
+        ImportError::new(offset, error.to_string())
     }
 }
 
@@ -53,25 +53,25 @@ pub struct Node {
     pub pzxid: i64,
 }
 
-const CONTAINER: i64 = i64::MIN;
+const CONTAINER_OWNER: i64 = i64::MIN;
 /// The top byte of a TTL znode's `owner`. The low five bytes hold the TTL in milliseconds.
-const TTL: u64 = 0xff << 56;
+const TTL_OWNER_MASK: u64 = 0xff << 56;
 const TTL_MAX: u64 = (1 << 40) - 1;
 
 /// An ACL that allows nothing. Used when a fuzzy snapshot refers to an ACL number that it does not define.
-const CLOSED: &[u8] = b"\0\0\0\x01\0\0\0\0\0\0\0\x05world\0\0\0\x06anyone";
+const DENY_ALL_ACL: &[u8] = b"\0\0\0\x01\0\0\0\0\0\0\0\x05world\0\0\0\x06anyone";
 
 /// A ZooKeeper server's state during the import.
 #[derive(Debug, Default)]
-pub struct State {
+pub struct ImportState {
     /// The znodes by path. The root's path is empty.
     pub nodes: BTreeMap<Vec<u8>, Node>,
-    /// Timeout in milliseconds by session.
+    /// The timeout in milliseconds of each session, by session id.
     pub sessions: BTreeMap<i64, i32>,
     /// The zxid of the last transaction.
     pub zxid: i64,
-    /// Transactions that were applied from the log.
-    pub applied: u64,
+    /// The number of transactions applied from the log.
+    pub applied_txns: u64,
     /// The last digest that ZooKeeper logged, as (zxid, digest).
     pub digest: Option<(i64, u64)>,
     /// The paths that each session has created. Some may have been deleted since, or belong to another session now.
@@ -80,29 +80,31 @@ pub struct State {
 
 impl Node {
     fn is_ephemeral(&self) -> bool {
-        self.owner != 0 && self.owner != CONTAINER && self.owner as u64 & TTL != TTL
+        self.owner != 0
+            && self.owner != CONTAINER_OWNER
+            && self.owner as u64 & TTL_OWNER_MASK != TTL_OWNER_MASK
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> NodeKind {
         match self.owner {
-            0 => Kind::Plain,
-            CONTAINER => Kind::Container,
-            owner if owner as u64 & TTL == TTL => {
+            0 => NodeKind::Persistent,
+            CONTAINER_OWNER => NodeKind::Container,
+            owner if owner as u64 & TTL_OWNER_MASK == TTL_OWNER_MASK => {
                 // Restart the TTL, because the two systems' clocks are not comparable.
-                Kind::Ttl { ms: owner as u64 & TTL_MAX, written: Nanos(0) }
+                NodeKind::Ttl { ttl_ms: owner as u64 & TTL_MAX, written_at: Nanos(0) }
             }
-            owner => Kind::Ephemeral { session: owner as u64 },
+            owner => NodeKind::Ephemeral { session: owner as u64 },
         }
     }
 }
 
 /// The `owner` value with which ZooKeeper stores a znode of this kind.
-pub fn owner_of(kind: Kind) -> i64 {
+pub fn ephemeral_owner(kind: NodeKind) -> i64 {
     match kind {
-        Kind::Plain => 0,
-        Kind::Container => CONTAINER,
-        Kind::Ttl { ms, .. } => (TTL | ms) as i64,
-        Kind::Ephemeral { session } => session as i64,
+        NodeKind::Persistent => 0,
+        NodeKind::Container => CONTAINER_OWNER,
+        NodeKind::Ttl { ttl_ms, .. } => (TTL_OWNER_MASK | ttl_ms) as i64,
+        NodeKind::Ephemeral { session } => session as i64,
     }
 }
 
@@ -115,32 +117,35 @@ fn parent_of(path: &[u8]) -> &[u8] {
     paths::split(path).0
 }
 
-impl State {
+impl ImportState {
     /// The state of a new ZooKeeper server.
-    pub fn empty() -> State {
-        let mut state = State::default();
-        let open = list_of(None);
-        for (path, acl) in
-            [("", &open), ("/zookeeper", &open), ("/zookeeper/quota", &open), ("/zookeeper/config", &open)]
-        {
+    pub fn empty() -> ImportState {
+        let mut state = ImportState::default();
+        let open_acl = acl_or_open(None);
+        for (path, acl) in [
+            ("", &open_acl),
+            ("/zookeeper", &open_acl),
+            ("/zookeeper/quota", &open_acl),
+            ("/zookeeper/config", &open_acl),
+        ] {
             let node = Node { data: Some(Vec::new()), acl: acl[..].into(), ..Node::default() };
             state.nodes.insert(path.as_bytes().to_vec(), node);
         }
         state
     }
 
-    /// Applies a log entry, unless its zxid is not above the state's.
+    /// Applies a log entry if its zxid is greater than the state's.
     pub fn apply(&mut self, entry: &Entry<'_>) {
         if entry.zxid <= self.zxid {
             return;
         }
-        self.run(entry, &entry.txn);
+        self.apply_txn(entry, &entry.txn);
         self.zxid = entry.zxid;
-        self.applied += 1;
+        self.applied_txns += 1;
         self.digest = entry.digest.map(|digest| (entry.zxid, digest)).or(self.digest);
     }
 
-    fn run(&mut self, entry: &Entry<'_>, txn: &Txn<'_>) {
+    fn apply_txn(&mut self, entry: &Entry<'_>, txn: &Txn<'_>) {
         match txn {
             Txn::Create { path, data, acl, owner, parent_cversion } => {
                 let owner = owner.unwrap_or(entry.session);
@@ -158,24 +163,24 @@ impl State {
                     (node.acl, node.aversion) = (acl[..].into(), *version);
                 }
             }
-            Txn::Open { timeout_ms } => {
+            Txn::CreateSession { timeout_ms } => {
                 self.sessions.insert(entry.session, *timeout_ms);
             }
-            Txn::Close { paths } => {
+            Txn::CloseSession { paths } => {
                 self.sessions.remove(&entry.session);
                 // With a fuzzy snapshot, the logged paths and the session's znodes may differ. Delete both sets.
-                let mut all = self.ephemerals.remove(&entry.session).unwrap_or_default();
-                all.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
-                all.extend(paths.iter().map(|path| path.to_vec()));
-                all.iter().for_each(|path| self.delete(path, entry.zxid));
+                let mut to_delete = self.ephemerals.remove(&entry.session).unwrap_or_default();
+                to_delete.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
+                to_delete.extend(paths.iter().map(|path| path.to_vec()));
+                to_delete.iter().for_each(|path| self.delete(path, entry.zxid));
             }
             Txn::Multi(parts) => {
                 // If one part failed, the whole multi had no effect.
                 if !parts.contains(&Txn::Failed) {
-                    parts.iter().for_each(|part| self.run(entry, part));
+                    parts.iter().for_each(|part| self.apply_txn(entry, part));
                 }
             }
-            Txn::Nothing | Txn::Failed => {}
+            Txn::Check | Txn::Failed => {}
         }
     }
 
@@ -191,13 +196,13 @@ impl State {
         let zxid = entry.zxid;
         let Some(parent) = self.nodes.get_mut(parent_of(path)) else { return };
         let cversion = if parent_cversion == -1 { parent.cversion.wrapping_add(1) } else { parent_cversion };
-        let known = self.nodes.contains_key(path);
+        let exists = self.nodes.contains_key(path);
         let parent = self.nodes.get_mut(parent_of(path)).expect("just seen");
         // If the snapshot already has the znode, its copy is at least as new. The parent may still need the update.
-        if (parent_cversion != -1 || !known) && cversion > parent.cversion {
+        if (parent_cversion != -1 || !exists) && cversion > parent.cversion {
             (parent.cversion, parent.pzxid) = (cversion, parent.pzxid.max(zxid));
         }
-        if known {
+        if exists {
             self.nodes.get_mut(path).expect("just seen").acl = acl.into();
             return;
         }
@@ -246,15 +251,15 @@ impl State {
     }
 
     /// Whether the state matches ZooKeeper's last digest. Returns `None` if there is no digest for this zxid.
-    pub fn digest_holds(&self) -> Option<bool> {
+    pub fn digest_matches(&self) -> Option<bool> {
         let (zxid, digest) = self.digest?;
         (zxid == self.zxid).then(|| self.hash() == digest)
     }
 
     /// ZooKeeper's digest, version 2: the sum of the znodes' hashes, in any order.
     pub fn hash(&self) -> u64 {
-        let counted = self.nodes.iter().filter(|(path, _)| !path.starts_with(b"/zookeeper/"));
-        counted.fold(0, |sum, (path, node)| sum.wrapping_add(u64::from(node_hash(path, node))))
+        let hashed_nodes = self.nodes.iter().filter(|(path, _)| !path.starts_with(b"/zookeeper/"));
+        hashed_nodes.fold(0, |total, (path, node)| total.wrapping_add(u64::from(node_hash(path, node))))
     }
 
     /// Converts the state to the tree of a new cluster.
@@ -270,29 +275,32 @@ impl State {
         }
         for (path, node) in &self.nodes {
             if path.len() > PATH_MAX {
-                let shown = String::from_utf8_lossy(&path[..60]);
-                return Err(format!("the path {shown}... has {} bytes, the limit is {PATH_MAX}", path.len()));
+                let prefix = String::from_utf8_lossy(&path[..60]);
+                return Err(format!(
+                    "the path {prefix}... has {} bytes, the limit is {PATH_MAX}",
+                    path.len()
+                ));
             }
-            // The new cluster has its own members.
+            // Skip the configuration, because the new cluster has different members.
             if path == b"/zookeeper/config" {
                 continue;
             }
-            let head = Head {
+            let meta = NodeMeta {
                 kind: node.kind(),
-                acl: tree.store.acl_number(if node.acl.is_empty() { CLOSED } else { &node.acl }),
+                acl: tree.store.intern_acl(if node.acl.is_empty() { DENY_ALL_ACL } else { &node.acl }),
                 czxid: node.czxid as u64,
                 mzxid: node.mzxid as u64,
                 pzxid: node.pzxid as u64,
                 ctime: node.ctime as u64,
                 mtime: node.mtime as u64,
-                created: node.cversion as u32 as u64,
+                children_created: node.cversion as u32 as u64,
                 version: node.version,
                 aversion: node.aversion,
                 children: children.get(&path[..]).copied().unwrap_or(0),
             };
-            tree.store.put(if path.is_empty() { b"/" } else { path }, &head, node.data.as_deref());
+            tree.store.put(if path.is_empty() { b"/" } else { path }, &meta, node.data.as_deref());
         }
-        while !tree.store.sweep() {
+        while !tree.store.remove_unused_acls() {
             tree.store.begin_turn();
         }
         for (&id, &timeout_ms) in &self.sessions {
@@ -362,19 +370,19 @@ impl Adler32 {
         }
     }
 
-    pub fn sum(&self) -> i64 {
+    pub fn value(&self) -> i64 {
         i64::from(self.high << 16 | self.low)
     }
 }
 
 pub fn adler32(bytes: &[u8]) -> i64 {
-    let mut sum = Adler32::default();
-    sum.update(bytes);
-    sum.sum()
+    let mut checksum = Adler32::default();
+    checksum.update(bytes);
+    checksum.value()
 }
 
 /// Converts an ACL vector for storage. Null means the open ACL.
-fn list_of(vector: Option<&[u8]>) -> Vec<u8> {
+fn acl_or_open(vector: Option<&[u8]>) -> Vec<u8> {
     vector.unwrap_or(acl::OPEN).to_vec()
 }
 

@@ -2,85 +2,85 @@
 //!
 //! ```text
 //! "ZKSN", version 2 i32, database i64
-//! sessions i32, then id i64, timeout i32 each
-//! lists i32, then number i64, ACL vector each
-//! nodes: path, data, list i64 (-1: open to all), numbers of 60 bytes; the path "/" ends them
-//! seal: Adler-32 i64 over all before it, "/"
-//! perhaps a digest (zxid i64, version i32, digest) and perhaps the last zxid i64, each with a seal behind it
+//! session count i32, then for each: id i64, timeout i32
+//! ACL count i32, then for each: id i64, ACL vector
+//! each znode: path, data, ACL id i64 (-1: open), 60-byte stat; the path "/" ends the list
+//! seal: Adler-32 of all preceding bytes i64, "/"
+//! optional digest (zxid i64, version i32, value) and optional last zxid i64, each followed by a seal
 //! ```
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::{Damaged, Node, State, adler32, list_of};
+use super::{ImportError, ImportState, Node, acl_or_open, adler32};
 use crate::tree::jute::Reader;
 
 pub const MAGIC: i32 = i32::from_be_bytes(*b"ZKSN");
 pub const VERSION: i32 = 2;
 /// The last bytes of every complete snapshot.
-const END: &[u8] = b"\0\0\0\x01/";
-const OPEN: i64 = -1;
+const END_MARKER: &[u8] = b"\0\0\0\x01/";
+const OPEN_ACL_ID: i64 = -1;
 
 /// Whether the snapshot was written completely. ZooKeeper skips incomplete ones.
-pub fn is_finished(bytes: &[u8]) -> bool {
-    bytes.len() > END.len() && bytes.ends_with(END)
+pub fn is_complete(bytes: &[u8]) -> bool {
+    bytes.len() > END_MARKER.len() && bytes.ends_with(END_MARKER)
 }
 
 /// Decodes a snapshot. `zxid` comes from its file name, and log replay starts after it.
-pub fn read(bytes: &[u8], zxid: i64) -> Result<State, Damaged> {
-    let mut at = Cursor { bytes, reader: Reader::new(bytes) };
-    if at.i32()? != MAGIC {
-        return Err(Damaged::new(0, "not a ZooKeeper snapshot: the file does not begin with ZKSN"));
+pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
+    let mut cursor = Cursor { bytes, reader: Reader::new(bytes) };
+    if cursor.i32()? != MAGIC {
+        return Err(ImportError::new(0, "not a ZooKeeper snapshot: the file does not begin with ZKSN"));
     }
-    let version = at.i32()?;
+    let version = cursor.i32()?;
     if version != VERSION {
-        return Err(Damaged::new(4, format!("unsupported format {version}; expected {VERSION}")));
+        return Err(ImportError::new(4, format!("unsupported format {version}; expected {VERSION}")));
     }
-    at.i64()?;
-    let mut state = State { zxid, ..State::default() };
-    for _ in 0..at.i32()? {
-        let (id, timeout_ms) = (at.i64()?, at.i32()?);
+    cursor.i64()?;
+    let mut state = ImportState { zxid, ..ImportState::default() };
+    for _ in 0..cursor.i32()? {
+        let (id, timeout_ms) = (cursor.i64()?, cursor.i32()?);
         state.sessions.insert(id, timeout_ms);
     }
-    let mut lists: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
-    for _ in 0..at.i32()? {
-        let number = at.i64()?;
-        let offset = at.offset();
-        let vector = at.reader.acl_vector().map_err(|why| Damaged::malformed(offset, why))?;
-        lists.insert(number, list_of(vector).into());
+    let mut acls: BTreeMap<i64, Rc<[u8]>> = BTreeMap::new();
+    for _ in 0..cursor.i32()? {
+        let number = cursor.i64()?;
+        let offset = cursor.offset();
+        let vector = cursor.reader.acl_vector().map_err(|error| ImportError::malformed(offset, error))?;
+        acls.insert(number, acl_or_open(vector).into());
     }
     loop {
-        let offset = at.offset();
-        let path = at.bytes()?.ok_or_else(|| Damaged::new(offset, "a node without a path"))?;
+        let offset = cursor.offset();
+        let path = cursor.bytes()?.ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
         if path == b"/" {
             break;
         }
-        let data = at.bytes()?.map(<[u8]>::to_vec);
-        let list = at.i64()?;
-        let acl = match list {
-            OPEN => list_of(None).into(),
+        let data = cursor.bytes()?.map(<[u8]>::to_vec);
+        let acl_id = cursor.i64()?;
+        let acl = match acl_id {
+            OPEN_ACL_ID => acl_or_open(None).into(),
             // An undefined ACL denies all access, unless the log replaces it.
-            number => lists.get(&number).cloned().unwrap_or_default(),
+            number => acls.get(&number).cloned().unwrap_or_default(),
         };
         let node = Node {
             data,
             acl,
-            czxid: at.i64()?,
-            mzxid: at.i64()?,
-            ctime: at.i64()?,
-            mtime: at.i64()?,
-            version: at.i32()?,
-            cversion: at.i32()?,
-            aversion: at.i32()?,
-            owner: at.i64()?,
-            pzxid: at.i64()?,
+            czxid: cursor.i64()?,
+            mzxid: cursor.i64()?,
+            ctime: cursor.i64()?,
+            mtime: cursor.i64()?,
+            version: cursor.i32()?,
+            cversion: cursor.i32()?,
+            aversion: cursor.i32()?,
+            owner: cursor.i64()?,
+            pzxid: cursor.i64()?,
         };
         if state.insert(path, node).is_some() {
-            return Err(Damaged::new(offset, format!("node {} twice", String::from_utf8_lossy(path))));
+            return Err(ImportError::new(offset, format!("node {} twice", String::from_utf8_lossy(path))));
         }
     }
-    at.seal()?;
-    at.trailers()?;
+    cursor.verify_seal()?;
+    cursor.skip_trailers()?;
     Ok(state)
 }
 
@@ -94,77 +94,79 @@ impl<'a> Cursor<'a> {
         self.bytes.len() - self.reader.rest().len()
     }
 
-    fn i32(&mut self) -> Result<i32, Damaged> {
+    fn i32(&mut self) -> Result<i32, ImportError> {
         let offset = self.offset();
-        self.reader.i32().map_err(|why| Damaged::malformed(offset, why))
+        self.reader.i32().map_err(|error| ImportError::malformed(offset, error))
     }
 
-    fn i64(&mut self) -> Result<i64, Damaged> {
+    fn i64(&mut self) -> Result<i64, ImportError> {
         let offset = self.offset();
-        self.reader.i64().map_err(|why| Damaged::malformed(offset, why))
+        self.reader.i64().map_err(|error| ImportError::malformed(offset, error))
     }
 
-    fn bytes(&mut self) -> Result<Option<&'a [u8]>, Damaged> {
+    fn bytes(&mut self) -> Result<Option<&'a [u8]>, ImportError> {
         let offset = self.offset();
-        self.reader.bytes().map_err(|why| Damaged::malformed(offset, why))
+        self.reader.bytes().map_err(|error| ImportError::malformed(offset, error))
     }
 
     /// Verifies a seal: the checksum of all preceding bytes, including earlier seals.
-    fn seal(&mut self) -> Result<(), Damaged> {
+    fn verify_seal(&mut self) -> Result<(), ImportError> {
         let offset = self.offset();
-        let (sum, mark) = (self.i64()?, self.bytes()?);
-        if mark != Some(b"/") {
-            return Err(Damaged::new(offset, "the checksum is missing"));
+        let (checksum, end_marker) = (self.i64()?, self.bytes()?);
+        if end_marker != Some(b"/") {
+            return Err(ImportError::new(offset, "the checksum is missing"));
         }
-        let found = adler32(&self.bytes[..offset]);
-        match found == sum {
+        let actual = adler32(&self.bytes[..offset]);
+        match actual == checksum {
             true => Ok(()),
-            false => Err(Damaged::new(
+            false => Err(ImportError::new(
                 offset,
-                format!("the data has checksum {found:#x}, but the file says {sum:#x}"),
+                format!("the data has checksum {actual:#x}, but the file says {checksum:#x}"),
             )),
         }
     }
 
     /// Skips the optional trailers. They have no tags, so only the remaining length identifies them.
-    fn trailers(&mut self) -> Result<(), Damaged> {
-        const SEAL: usize = 8 + 5;
-        const DIGEST: usize = 8 + 4 + 8 + SEAL;
-        const ZXID: usize = 8 + SEAL;
-        let left = self.reader.rest().len();
-        let kinds: &[usize] = match left {
+    fn skip_trailers(&mut self) -> Result<(), ImportError> {
+        const SEAL_BYTES: usize = 8 + 5;
+        const DIGEST_TRAILER_BYTES: usize = 8 + 4 + 8 + SEAL_BYTES;
+        const ZXID_TRAILER_BYTES: usize = 8 + SEAL_BYTES;
+        let remaining = self.reader.rest().len();
+        let trailer_sizes: &[usize] = match remaining {
             0 => &[],
-            ZXID => &[ZXID],
-            DIGEST => &[DIGEST],
-            _ if left == DIGEST + ZXID => &[DIGEST, ZXID],
-            _ => return self.old_digest(left),
+            ZXID_TRAILER_BYTES => &[ZXID_TRAILER_BYTES],
+            DIGEST_TRAILER_BYTES => &[DIGEST_TRAILER_BYTES],
+            _ if remaining == DIGEST_TRAILER_BYTES + ZXID_TRAILER_BYTES => {
+                &[DIGEST_TRAILER_BYTES, ZXID_TRAILER_BYTES]
+            }
+            _ => return self.skip_v1_digest(remaining),
         };
-        for &kind in kinds {
+        for &size in trailer_sizes {
             self.i64()?;
-            if kind == DIGEST {
+            if size == DIGEST_TRAILER_BYTES {
                 self.i32()?;
                 self.i64()?;
             }
-            self.seal()?;
+            self.verify_seal()?;
         }
         Ok(())
     }
 
-    /// Digests of version 1 are text.
-    fn old_digest(&mut self, left: usize) -> Result<(), Damaged> {
+    /// Skips the trailers of a snapshot with a version 1 digest, which is a string.
+    fn skip_v1_digest(&mut self, remaining: usize) -> Result<(), ImportError> {
         let offset = self.offset();
         self.i64()?;
         let version = self.i32()?;
         if version >= 2 {
-            return Err(Damaged::new(offset, format!("{left} unexpected bytes after the checksum")));
+            return Err(ImportError::new(offset, format!("{remaining} unexpected bytes after the checksum")));
         }
         self.bytes()?;
-        self.seal()?;
+        self.verify_seal()?;
         match self.reader.rest().len() {
             0 => Ok(()),
             _ => {
                 self.i64()?;
-                self.seal()
+                self.verify_seal()
             }
         }
     }

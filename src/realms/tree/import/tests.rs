@@ -8,18 +8,18 @@ fn entry(zxid: i64, session: i64, txn: Txn<'_>) -> Entry<'_> {
 }
 
 fn create(path: &str, owner: Option<i64>, parent_cversion: i32) -> Txn<'_> {
-    Txn::Create { path: path.as_bytes(), data: Some(b"x"), acl: list_of(None), owner, parent_cversion }
+    Txn::Create { path: path.as_bytes(), data: Some(b"x"), acl: acl_or_open(None), owner, parent_cversion }
 }
 
-fn node<'a>(state: &'a State, path: &str) -> &'a Node {
+fn node<'a>(state: &'a ImportState, path: &str) -> &'a Node {
     &state.nodes[path.as_bytes()]
 }
 
 #[test]
 fn replay_is_idempotent() {
-    let run = |state: &mut State| {
-        let all = [
-            entry(1, 7, Txn::Open { timeout_ms: 4000 }),
+    let replay = |state: &mut ImportState| {
+        let entries = [
+            entry(1, 7, Txn::CreateSession { timeout_ms: 4000 }),
             entry(2, 7, create("/a", Some(0), 1)),
             entry(3, 7, create("/a/e", None, 1)),
             entry(4, 7, create("/a/b", Some(0), 2)),
@@ -27,35 +27,42 @@ fn replay_is_idempotent() {
             entry(6, 7, Txn::Delete { path: b"/a/b" }),
             entry(7, 7, Txn::Multi(vec![create("/a/c", Some(0), 3), Txn::Delete { path: b"/a/none" }])),
             entry(8, 7, Txn::Multi(vec![create("/a/d", Some(0), 4), Txn::Failed])),
-            entry(9, 8, Txn::Close { paths: vec![b"/a/other"] }),
+            entry(9, 8, Txn::CloseSession { paths: vec![b"/a/other"] }),
         ];
-        all.iter().for_each(|entry| state.apply(entry));
+        entries.iter().for_each(|entry| state.apply(entry));
     };
-    let mut once = State::empty();
-    run(&mut once);
-    let (parent, ephemeral) = (node(&once, "/a"), node(&once, "/a/e"));
+    let mut replayed_once = ImportState::empty();
+    replay(&mut replayed_once);
+    let (parent, ephemeral) = (node(&replayed_once, "/a"), node(&replayed_once, "/a/e"));
     assert_eq!((parent.cversion, parent.pzxid, parent.czxid), (3, 9, 2));
-    assert_eq!((ephemeral.owner, ephemeral.ctime, once.zxid, once.applied), (7, 1003, 9, 9));
-    assert!(!once.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
+    assert_eq!(
+        (ephemeral.owner, ephemeral.ctime, replayed_once.zxid, replayed_once.applied_txns),
+        (7, 1003, 9, 9)
+    );
+    assert!(!replayed_once.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
     // A fuzzy snapshot that contains all transactions, but is named after zxid 0.
-    let mut twice = State { nodes: once.nodes.clone(), sessions: once.sessions.clone(), ..State::default() };
-    run(&mut twice);
-    assert_eq!(twice.nodes, once.nodes);
-    assert_eq!(twice.sessions, once.sessions);
+    let mut replayed_twice = ImportState {
+        nodes: replayed_once.nodes.clone(),
+        sessions: replayed_once.sessions.clone(),
+        ..ImportState::default()
+    };
+    replay(&mut replayed_twice);
+    assert_eq!(replayed_twice.nodes, replayed_once.nodes);
+    assert_eq!(replayed_twice.sessions, replayed_once.sessions);
 }
 
 #[test]
 fn closing_a_session_deletes_its_ephemerals() {
-    let mut state = State::empty();
+    let mut state = ImportState::empty();
     for entry in [
-        entry(1, 7, Txn::Open { timeout_ms: 4000 }),
-        entry(2, 8, Txn::Open { timeout_ms: 4000 }),
+        entry(1, 7, Txn::CreateSession { timeout_ms: 4000 }),
+        entry(2, 8, Txn::CreateSession { timeout_ms: 4000 }),
         entry(3, 7, create("/e7", None, 1)),
         entry(4, 8, create("/e8", None, 2)),
         entry(5, 9, create("/orphan", None, 3)),
-        // An old release names no paths.
-        entry(6, 7, Txn::Close { paths: vec![] }),
+        // Old ZooKeeper releases log no paths.
+        entry(6, 7, Txn::CloseSession { paths: vec![] }),
     ] {
         state.apply(&entry);
     }
@@ -69,10 +76,13 @@ fn closing_a_session_deletes_its_ephemerals() {
 #[test]
 fn the_owner_field_determines_the_node_kind() {
     let kind = |owner| Node { owner, ..Node::default() }.kind();
-    assert_eq!(kind(0), Kind::Plain);
-    assert_eq!(kind(i64::MIN), Kind::Container);
-    assert_eq!(kind(0x0100_0000_0000_0005), Kind::Ephemeral { session: 0x0100_0000_0000_0005 });
-    assert_eq!(kind((0xff00_0000_0000_0000u64 | 5000) as i64), Kind::Ttl { ms: 5000, written: Nanos(0) });
+    assert_eq!(kind(0), NodeKind::Persistent);
+    assert_eq!(kind(i64::MIN), NodeKind::Container);
+    assert_eq!(kind(0x0100_0000_0000_0005), NodeKind::Ephemeral { session: 0x0100_0000_0000_0005 });
+    assert_eq!(
+        kind((0xff00_0000_0000_0000u64 | 5000) as i64),
+        NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) }
+    );
 }
 
 #[test]
@@ -85,9 +95,9 @@ fn checksums_match_zookeeper() {
 
 #[test]
 fn the_log_changes_the_data_and_acl_of_the_root() {
-    let mut state = State::empty();
-    state.apply(&entry(1, 7, Txn::SetAcl { path: b"/", acl: CLOSED.to_vec(), version: 1 }));
+    let mut state = ImportState::empty();
+    state.apply(&entry(1, 7, Txn::SetAcl { path: b"/", acl: DENY_ALL_ACL.to_vec(), version: 1 }));
     state.apply(&entry(2, 7, Txn::SetData { path: b"/", data: Some(b"x"), version: 1 }));
     let root = node(&state, "");
-    assert_eq!((&root.acl[..], root.data.as_deref()), (CLOSED, Some(&b"x"[..])));
+    assert_eq!((&root.acl[..], root.data.as_deref()), (DENY_ALL_ACL, Some(&b"x"[..])));
 }

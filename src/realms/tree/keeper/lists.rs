@@ -1,26 +1,27 @@
-//! Keeper's listings: children by lifetime, children with their Stats and data, and all descendants.
+//! Keeper's list operations: children filtered by whether they are ephemeral, children with their Stats and data, and all
+//! descendants.
 
-use super::super::acl::{Ids, perm};
+use super::super::acl::{AuthIds, perm};
 use super::super::apply::ACL_BYTES_PER_VISIT;
 use super::super::jute::{self, Reader, Stat, Write};
-use super::super::node::{Kind, Node};
-use super::super::ops::{Watched, code, op};
+use super::super::node::{Node, NodeKind};
+use super::super::ops::{WatchedPath, code, op};
 use super::super::{Tree, paths};
-use crate::{BYTES_PER_VISIT, Resume};
+use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// A request for a listing. `getChildren2` is the simplest one.
+/// A list request, such as `getChildren2` or one of Keeper's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listing<'a> {
+pub struct ListRequest<'a> {
     pub op: i32,
-    pub of: Watched<'a>,
-    /// Lists only ephemeral znodes, or only the others.
+    pub target: WatchedPath<'a>,
+    /// `Some(true)` lists only ephemeral znodes, and `Some(false)` only non-ephemeral ones.
     ephemeral: Option<bool>,
     with_stats: bool,
     with_data: bool,
     limit: u32,
 }
 
-/// What one scan of the znodes writes.
+/// The vector of the response that a scan of the znodes fills.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Column {
     Names,
@@ -29,88 +30,91 @@ enum Column {
     Data,
 }
 
-impl<'a> Listing<'a> {
-    pub fn read(op: i32, reader: &mut Reader<'a>) -> jute::Result<Listing<'a>> {
-        let of = Watched { path: reader.bytes()?, watch: op != op::LIST_RECURSIVE && reader.bool()? };
-        let mut listing =
-            Listing { op, of, ephemeral: None, with_stats: false, with_data: false, limit: u32::MAX };
+impl<'a> ListRequest<'a> {
+    pub fn read(op: i32, reader: &mut Reader<'a>) -> jute::Result<ListRequest<'a>> {
+        let target = WatchedPath { path: reader.bytes()?, watch: op != op::LIST_RECURSIVE && reader.bool()? };
+        let mut request =
+            ListRequest { op, target, ephemeral: None, with_stats: false, with_data: false, limit: u32::MAX };
         if matches!(op, op::FILTERED_LIST | op::LIST_WITH_DATA) {
-            listing.ephemeral = match reader.byte()? {
+            request.ephemeral = match reader.byte()? {
                 1 => Some(false),
                 2 => Some(true),
                 _ => None,
             };
         }
         match op {
-            op::LIST_WITH_DATA => (listing.with_stats, listing.with_data) = (reader.bool()?, reader.bool()?),
-            op::LIST_RECURSIVE => listing.limit = reader.i32()? as u32,
+            op::LIST_WITH_DATA => (request.with_stats, request.with_data) = (reader.bool()?, reader.bool()?),
+            op::LIST_RECURSIVE => request.limit = reader.i32()? as u32,
             _ => {}
         }
-        Ok(listing)
+        Ok(request)
     }
 
-    /// Steps over the body of a successful answer.
-    pub fn skip_answer(&self, answer: &mut Reader<'_>) -> jute::Result<()> {
-        answer.string_vector()?;
+    /// Skips the body of a successful response.
+    pub fn skip_response(&self, response: &mut Reader<'_>) -> jute::Result<()> {
+        response.string_vector()?;
         if self.op != op::LIST_RECURSIVE {
-            Stat::read(answer)?;
+            Stat::read(response)?;
         }
         if self.op == op::LIST_WITH_DATA {
-            (0..answer.count(1)?).try_for_each(|_| Stat::read(answer).map(drop))?;
-            answer.string_vector()?;
+            (0..response.count(1)?).try_for_each(|_| Stat::read(response).map(drop))?;
+            response.string_vector()?;
         }
         Ok(())
     }
 
-    /// The scans that make up the answer: each with its column, and the prefix of its keys unless the column is empty.
+    /// The scans that build the response. Each has a column and a key prefix, which is `None` if the column was not requested.
     fn scans(&self, path: &[u8]) -> Vec<(Column, Option<Vec<u8>>)> {
         if self.op == op::LIST_RECURSIVE {
-            return paths::descendants_starts(path)
+            return paths::descendant_prefixes(path)
                 .into_iter()
-                .map(|start| (Column::Paths, Some(start)))
+                .map(|prefix| (Column::Paths, Some(prefix)))
                 .collect();
         }
-        let all = [(Column::Names, true), (Column::Stats, self.with_stats), (Column::Data, self.with_data)];
-        let all = all.into_iter().take(if self.op == op::LIST_WITH_DATA { 3 } else { 1 });
-        all.map(|(column, is_wanted)| (column, is_wanted.then(|| paths::children_start(path)))).collect()
+        let columns =
+            [(Column::Names, true), (Column::Stats, self.with_stats), (Column::Data, self.with_data)];
+        let columns = columns.into_iter().take(if self.op == op::LIST_WITH_DATA { 3 } else { 1 });
+        columns
+            .map(|(column, is_requested)| (column, is_requested.then(|| paths::children_prefix(path))))
+            .collect()
     }
 
-    /// Whether the answer says more than the names of the children, which their parent's ACL covers.
-    fn needs_their_acls(&self) -> bool {
+    /// Whether each child's ACL must be checked. The parent's ACL covers only the names of the children.
+    fn needs_child_acls(&self) -> bool {
         self.ephemeral.is_some() || self.with_stats || self.with_data || self.op == op::LIST_RECURSIVE
     }
 }
 
 impl Tree {
-    pub(super) fn cost_of_acl(&self, node: Node<'_>) -> usize {
-        self.store.acl_list(node.acl()).len() / ACL_BYTES_PER_VISIT
+    pub(super) fn acl_cost(&self, node: Node<'_>) -> usize {
+        self.store.acl(node.acl()).len() / ACL_BYTES_PER_VISIT
     }
 
-    /// Appends the answer to a listing. Returns false if it needs another turn. In `place`, `bytes` is the offset of the current
-    /// vector in the answer, and `count` its length so far.
+    /// Appends the response to a list request. Returns false if it needs another turn. `cursor.bytes` is the offset of the
+    /// current vector in the response, and `cursor.count` is the vector's length so far.
     pub(in super::super) fn list(
         &self,
-        listing: &Listing<'_>,
-        ids: Ids<'_>,
-        place: &mut Resume,
+        request: &ListRequest<'_>,
+        ids: AuthIds<'_>,
+        cursor: &mut QueryCursor,
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, i32> {
-        let path = listing.of.path.ok_or(code::MARSHALLING_ERROR)?;
-        let top = self.readable(path, perm::READ, ids)?;
-        let (mut key, mut found, mut verdict) = (Vec::new(), Vec::new(), Ok(()));
-        let is_full = |place: &Resume| place.count == u64::from(listing.limit);
-        for (column, start) in listing.scans(path).into_iter().skip(place.pass) {
-            // All paths form one vector.
-            if place.key.is_empty() && (column != Column::Paths || place.pass == 0) {
-                (place.bytes, place.count) = ((out.len() - place.start) as u64, 0);
+        let path = request.target.path.ok_or(code::MARSHALLING_ERROR)?;
+        let parent = self.authorized_node(path, perm::READ, ids)?;
+        let (mut key, mut child_path, mut result) = (Vec::new(), Vec::new(), Ok(()));
+        let is_full = |cursor: &QueryCursor| cursor.count == u64::from(request.limit);
+        for (column, prefix) in request.scans(path).into_iter().skip(cursor.pass) {
+            // Each scan starts a new vector, except that all `Paths` scans share one.
+            if cursor.key.is_empty() && (column != Column::Paths || cursor.pass == 0) {
+                (cursor.bytes, cursor.count) = ((out.len() - cursor.start) as u64, 0);
                 out.put_i32(0);
             }
-            let mut put = |place: &mut Resume, name: &[u8], node: Node<'_>| {
-                let before = out.len();
-                let is_ephemeral = matches!(node.kind(), Kind::Ephemeral { .. });
-                if listing.ephemeral.is_none_or(|wanted| wanted == is_ephemeral) {
-                    place.count += 1;
+            let mut write_entry = |cursor: &mut QueryCursor, name: &[u8], node: Node<'_>| {
+                let start_len = out.len();
+                let is_ephemeral = matches!(node.kind(), NodeKind::Ephemeral { .. });
+                if request.ephemeral.is_none_or(|ephemeral| ephemeral == is_ephemeral) {
+                    cursor.count += 1;
                     match column {
                         Column::Names => out.put_bytes(paths::split(name).1),
                         Column::Paths => out.put_bytes(name),
@@ -118,34 +122,34 @@ impl Tree {
                         Column::Data => out.put_bytes(node.data().unwrap_or_default()),
                     }
                 }
-                (out.len() - before) / BYTES_PER_VISIT
+                (out.len() - start_len) / BYTES_PER_VISIT
             };
-            let is_through = start.is_none_or(|start| {
-                self.store.visit(&start, place, visits, |place, at, node| {
-                    if verdict.is_ok() && !is_full(place) && listing.needs_their_acls() {
-                        verdict = self.allow(node.acl(), perm::READ, ids);
+            let is_done = prefix.is_none_or(|prefix| {
+                self.store.scan_prefix(&prefix, cursor, visits, |cursor, position, node| {
+                    if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
+                        result = self.check_acl(node.acl(), perm::READ, ids);
                     }
-                    if verdict.is_err() || is_full(place) {
+                    if result.is_err() || is_full(cursor) {
                         return 0;
                     }
-                    at.copy_to(&mut key);
-                    paths::path_of(&key, &mut found);
-                    put(place, &found, node) + self.cost_of_acl(node)
+                    position.copy_to(&mut key);
+                    paths::key_to_path(&key, &mut child_path);
+                    write_entry(cursor, &child_path, node) + self.acl_cost(node)
                 })
             });
-            verdict?;
-            let at = place.start + place.bytes as usize;
-            out[at..at + 4].copy_from_slice(&(place.count as i32).to_be_bytes());
-            if is_full(place) {
+            result?;
+            let position = cursor.start + cursor.bytes as usize;
+            out[position..position + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
+            if is_full(cursor) {
                 break;
             }
-            if !is_through {
+            if !is_done {
                 return Ok(false);
             }
             if column == Column::Names {
-                top.stat().write(out);
+                parent.stat().write(out);
             }
-            place.pass += 1;
+            cursor.pass += 1;
         }
         Ok(true)
     }

@@ -5,42 +5,44 @@ mod lists;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-pub use lists::Listing;
+pub use lists::ListRequest;
 
 use super::acl::perm;
-use super::apply::{Done, Outcome, Request};
+use super::apply::{OpResult, Outcome, RequestContext};
 use super::jute::Stat;
 use super::node::Node;
-use super::ops::{Change, Parts, Versioned, code, op};
+use super::ops::{Change, MultiOps, VersionedPath, code, op};
 use super::store::table::NODES;
 use super::{Tree, paths, quota, work};
-use crate::Resume;
+use crate::QueryCursor;
 
 /// The feature level that adds Keeper's writes.
 pub const LEVEL: u16 = 3;
 
-/// The number of znodes of a subtree that one turn examines before any is deleted.
-const SCANS: usize = 1000;
+/// The number of znodes that one turn checks while it validates the deletion of a subtree.
+const SCANS_PER_TURN: usize = 1000;
 
-pub fn is_op(code: i32) -> bool {
-    (op::FILTERED_LIST..=op::LIST_RECURSIVE).contains(&code)
+pub fn is_op(opcode: i32) -> bool {
+    (op::FILTERED_LIST..=op::LIST_RECURSIVE).contains(&opcode)
 }
 
-/// Whether a request is one of Keeper's, or a multi that contains one.
-pub fn is_in(code: i32, record: &[u8]) -> bool {
-    is_op(code) || code == op::MULTI && Parts::new(record).flatten().any(|part| is_op(part.code()))
+/// Whether a request is a Keeper operation, or a multi that contains one.
+pub fn is_used_by(opcode: i32, record: &[u8]) -> bool {
+    is_op(opcode) || opcode == op::MULTI && MultiOps::new(record).flatten().any(|part| is_op(part.opcode()))
 }
 
 /// Whether a change visits all znodes of a subtree: to delete them, or to count them for a new quota.
 pub fn scans_subtree(change: &Change<'_>) -> bool {
     match change {
-        Change::Create(create) => create.path.and_then(|path| quota::governed(path, quota::STATS)).is_some(),
+        Change::Create(create) => {
+            create.path.and_then(|path| quota::target_path(path, quota::STATS_NODE)).is_some()
+        }
         _ => matches!(change, Change::DeleteTree(..)),
     }
 }
 
 /// Turns the outcome of a check into that of `checkNotExists`.
-pub(super) fn absent<T>(check: Result<T, i32>) -> Result<(), i32> {
+pub(super) fn check_not_exists_result<T>(check: Result<T, i32>) -> Result<(), i32> {
     match check {
         Ok(_) => Err(code::NODE_EXISTS),
         Err(code::NO_NODE | code::BAD_VERSION) => Ok(()),
@@ -49,117 +51,124 @@ pub(super) fn absent<T>(check: Result<T, i32>) -> Result<(), i32> {
 }
 
 /// Turns the outcome of a delete into that of `tryRemove`.
-pub(super) fn tried<T>(delete: Result<T, i32>) -> Result<(), i32> {
+pub(super) fn try_remove_result<T>(delete: Result<T, i32>) -> Result<(), i32> {
     match delete {
         Ok(_) | Err(code::NO_NODE | code::BAD_VERSION | code::NOT_EMPTY) => Ok(()),
         Err(err) => Err(err),
     }
 }
 
-/// Compares the fields of `wanted` that are not -1.
-pub(super) fn expect_stat(found: &Stat, wanted: &Stat) -> Result<(), i32> {
+/// Compares the fields of `expected` that are not -1.
+pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
     let fields = |stat: &Stat| {
-        let wide = [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime, stat.ephemeral_owner];
-        let narrow = [stat.version, stat.cversion, stat.aversion, stat.data_length, stat.num_children];
-        wide.into_iter().chain(narrow.map(i64::from))
+        let i64_fields = [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime, stat.ephemeral_owner];
+        let i32_fields = [stat.version, stat.cversion, stat.aversion, stat.data_length, stat.num_children];
+        i64_fields.into_iter().chain(i32_fields.map(i64::from))
     };
-    let fits = fields(found).zip(fields(wanted)).all(|(found, wanted)| wanted == -1 || wanted == found);
-    if fits { Ok(()) } else { Err(code::BAD_VERSION) }
+    let is_match =
+        fields(actual).zip(fields(expected)).all(|(actual, expected)| expected == -1 || expected == actual);
+    if is_match { Ok(()) } else { Err(code::BAD_VERSION) }
 }
 
 /// The progress of a subtree's deletion.
 #[derive(Default)]
-pub struct Pruning {
-    /// A later part of a multi may roll the deletion back, so it must not exceed `work::MULTI_MAX`.
+pub struct SubtreeDeletion {
+    /// Whether the deletion's cost is limited to `work::MULTI_MAX`, because a later part of a multi may roll it back.
     pub(super) is_limited: bool,
     /// The deletion is the last part of a multi.
     pub(super) is_last: bool,
-    pub(super) has_begun: bool,
-    /// `bytes` is the work that the deletion of the scanned znodes would take.
-    scan: Resume,
-    /// The numbers of the ACLs that have been checked.
-    checked: BTreeSet<u32>,
-    /// The whole subtree may be deleted, so the operation can no longer fail.
-    is_approved: bool,
+    pub(super) has_started: bool,
+    /// The position of the validation scan. Its `bytes` field accumulates the cost of deleting the scanned znodes.
+    scan: QueryCursor,
+    /// The ids of the ACLs that have already been checked.
+    checked_acls: BTreeSet<u32>,
+    /// Whether the whole subtree has passed validation, after which the operation cannot fail.
+    is_validated: bool,
 }
 
 impl Tree {
-    pub(super) fn check_stat(&self, request: &Request<'_>, check: &Versioned<'_>, wanted: &Stat) -> Outcome {
+    pub(super) fn check_stat(
+        &self,
+        request: &RequestContext<'_>,
+        check: &VersionedPath<'_>,
+        expected: &Stat,
+    ) -> Outcome {
         self.check(request, check)?;
         let node = self.store.node(check.path.unwrap_or_default()).ok_or(code::NO_NODE)?;
-        expect_stat(&node.stat(), wanted).map(|()| Done::Nothing)
+        expect_stat(&node.stat(), expected).map(|()| OpResult::Empty)
     }
 
     /// Deletes a subtree of at most `limit` znodes, children first. Returns `None` if it needs another turn.
-    pub(super) fn prune(
+    pub(super) fn delete_subtree(
         &mut self,
-        request: &Request<'_>,
+        request: &RequestContext<'_>,
         path: &[u8],
         limit: u32,
-        pruning: &mut Pruning,
+        deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
-    ) -> Result<Option<Done>, i32> {
+    ) -> Result<Option<OpResult>, i32> {
         self.store.spend(1);
-        if !paths::is_valid(path) || paths::is_special(path) {
+        if !paths::is_valid(path) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        if !std::mem::replace(&mut pruning.has_begun, true) {
-            let Ok(parent) = self.head(paths::split(path).0) else { return Ok(Some(Done::Nothing)) };
-            self.allow(parent.acl, perm::DELETE, request.ids)?;
-            let Some(top) = self.store.node(path) else { return Ok(Some(Done::Nothing)) };
-            self.allow(top.acl(), perm::DELETE, request.ids)?;
-            pruning.scan.bytes = self.work_of_removal(path.len(), top);
+        if !std::mem::replace(&mut deletion.has_started, true) {
+            let Ok(parent) = self.node_meta(paths::split(path).0) else { return Ok(Some(OpResult::Empty)) };
+            self.check_acl(parent.acl, perm::DELETE, request.ids)?;
+            let Some(root) = self.store.node(path) else { return Ok(Some(OpResult::Empty)) };
+            self.check_acl(root.acl(), perm::DELETE, request.ids)?;
+            deletion.scan.bytes = self.removal_cost(path.len(), root);
         }
-        if !pruning.is_approved {
-            if !self.approve(request, path, limit, pruning)? {
+        if !deletion.is_validated {
+            if !self.validate_subtree(request, path, limit, deletion)? {
                 self.store.spend(usize::MAX);
                 return Ok(None);
             }
-            pruning.is_approved = true;
-            if pruning.is_last {
+            deletion.is_validated = true;
+            if deletion.is_last {
                 self.store.drop_undo();
             }
-            self.store.work.add(pruning.scan.count * work::REMOVAL);
+            self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
         }
-        while !self.store.is_tired() {
+        while !self.store.is_budget_exhausted() {
             let last = self.last_descendant(path);
             let next = last.as_deref().unwrap_or(path);
-            let (node, parent) = (self.head(next)?, self.head(paths::split(next).0)?);
+            let (node, parent) = (self.node_meta(next)?, self.node_meta(paths::split(next).0)?);
             self.unlink(next, &node, parent, request.zxid, events);
             if last.is_none() {
-                return Ok(Some(Done::Nothing));
+                return Ok(Some(OpResult::Empty));
             }
         }
         Ok(None)
     }
 
-    /// Checks the number and the ACLs of a znode's descendants. Returns false if it needs another turn. The first obstacle in the
-    /// order of keys decides the error, so it does not depend on the length of a turn.
-    fn approve(
+    /// Checks the number and the ACLs of a znode's descendants. Returns false if it needs another turn. The first failure in key
+    /// order determines the error, so the result does not depend on the length of a turn.
+    fn validate_subtree(
         &self,
-        request: &Request<'_>,
+        request: &RequestContext<'_>,
         path: &[u8],
         limit: u32,
-        pruning: &mut Pruning,
+        deletion: &mut SubtreeDeletion,
     ) -> Result<bool, i32> {
-        let Pruning { scan, checked, is_limited, .. } = pruning;
-        let mut visits = self.store.tables[NODES].visits(SCANS);
-        let mut verdict = if limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
-        for start in paths::descendants_starts(path).iter().skip(scan.pass) {
-            let is_through = self.store.visit(start, scan, &mut visits, |scan, key, node| {
+        let SubtreeDeletion { scan, checked_acls, is_limited, .. } = deletion;
+        let mut visits = self.store.tables[NODES].visit_limit(SCANS_PER_TURN);
+        let mut result = if limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
+        for prefix in paths::descendant_prefixes(path).iter().skip(scan.pass) {
+            let is_done = self.store.scan_prefix(prefix, scan, &mut visits, |scan, key, node| {
                 scan.count += 1;
-                scan.bytes += self.work_of_removal(key.len(), node);
-                let fits = scan.count < u64::from(limit) && (!*is_limited || scan.bytes <= work::MULTI_MAX);
-                verdict = verdict.and_then(|()| match fits {
-                    true if !checked.insert(node.acl()) => Ok(()),
-                    true => self.allow(node.acl(), perm::DELETE, request.ids),
+                scan.bytes += self.removal_cost(key.len(), node);
+                let is_within_limit =
+                    scan.count < u64::from(limit) && (!*is_limited || scan.bytes <= work::MULTI_MAX);
+                result = result.and_then(|()| match is_within_limit {
+                    true if !checked_acls.insert(node.acl()) => Ok(()),
+                    true => self.check_acl(node.acl(), perm::DELETE, request.ids),
                     false => Err(code::NOT_EMPTY),
                 });
                 self.store.spend(1);
-                if verdict.is_ok() { self.cost_of_acl(node) } else { SCANS }
+                if result.is_ok() { self.acl_cost(node) } else { SCANS_PER_TURN }
             });
-            verdict?;
-            if !is_through {
+            result?;
+            if !is_done {
                 return Ok(false);
             }
             scan.pass += 1;
@@ -167,20 +176,21 @@ impl Tree {
         Ok(true)
     }
 
-    /// The deletion of each child rewrites the znode's data.
-    fn work_of_removal(&self, path_bytes: usize, node: Node<'_>) -> u64 {
+    /// Estimates the work of deleting a znode. Its data counts again for each child, because deleting a child rewrites the
+    /// parent.
+    fn removal_cost(&self, path_bytes: usize, node: Node<'_>) -> u64 {
         let data = node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
-        work::REMOVAL + data + (path_bytes + self.store.acl_list(node.acl()).len()) as u64
+        work::REMOVAL_COST + data + (path_bytes + self.store.acl(node.acl()).len()) as u64
     }
 
     /// The descendant with the highest key. It has no children.
     fn last_descendant(&self, path: &[u8]) -> Option<Vec<u8>> {
-        paths::descendants_starts(path).into_iter().rev().find_map(|start| {
-            let mut end = start.clone();
+        paths::descendant_prefixes(path).into_iter().rev().find_map(|prefix| {
+            let mut end = prefix.clone();
             *end.last_mut()? += 1;
             let (key, _) = self.store.tables[NODES].descend(Bound::Excluded(&end)).next()?;
-            key.starts_with(&start).then(|| {
-                paths::path_of(&key.to_vec(), &mut end);
+            key.starts_with(&prefix).then(|| {
+                paths::key_to_path(&key.to_vec(), &mut end);
                 end.clone()
             })
         })

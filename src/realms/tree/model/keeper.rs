@@ -1,30 +1,30 @@
-//! The model of Keeper's deletion of a subtree.
+//! The model of Keeper's `removeRecursive`.
 
 use super::super::acl::perm;
 use super::super::ops::code;
 use super::super::paths;
-use super::{By, Done, Model, allow, under};
+use super::{Caller, Model, OpResult, check_acl, descendant_range};
 
 impl Model {
-    pub(super) fn delete_tree(&mut self, by: &By<'_>, path: &[u8], limit: u32) -> Done {
-        if !paths::is_valid(path) || paths::is_special(path) {
+    pub(super) fn delete_tree(&mut self, caller: &Caller<'_>, path: &[u8], limit: u32) -> OpResult {
+        if !paths::is_valid(path) || paths::is_builtin(path) {
             return Err(code::BAD_ARGUMENTS);
         }
-        for above in [paths::split(path).0, path] {
-            let Ok(node) = self.node(above) else { return Ok(Vec::new()) };
-            allow(&node.list, perm::DELETE, by.ids)?;
+        for checked_path in [paths::split(path).0, path] {
+            let Ok(node) = self.node(checked_path) else { return Ok(Vec::new()) };
+            check_acl(&node.acl, perm::DELETE, caller.ids)?;
         }
-        let below = self.paths().filter(|other| under(path).contains(&other.to_vec()));
-        let mut all: Vec<Vec<u8>> = below.map(<[u8]>::to_vec).collect();
-        all.sort_by(|one, other| paths::split(one).cmp(&paths::split(other)));
-        all.insert(0, path.to_vec());
-        for (count, path) in (1..).zip(&all) {
+        let descendants = self.paths().filter(|other| descendant_range(path).contains(&other.to_vec()));
+        let mut subtree: Vec<Vec<u8>> = descendants.map(<[u8]>::to_vec).collect();
+        subtree.sort_by(|first, other| paths::split(first).cmp(&paths::split(other)));
+        subtree.insert(0, path.to_vec());
+        for (count, path) in (1..).zip(&subtree) {
             if count > limit {
                 return Err(code::NOT_EMPTY);
             }
-            allow(&self.node(path)?.list, perm::DELETE, by.ids)?;
+            check_acl(&self.node(path)?.acl, perm::DELETE, caller.ids)?;
         }
-        all.iter().rev().for_each(|path| self.unlink(path));
+        subtree.iter().rev().for_each(|path| self.unlink(path));
         Ok(Vec::new())
     }
 }

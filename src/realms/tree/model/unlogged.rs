@@ -4,22 +4,22 @@ use quorate_base::{Nanos, Origin};
 use quorate_state::{Command, Envelope};
 
 use super::{Model, Session};
-use crate::Stamp;
+use crate::ApplyContext;
 
 impl Model {
     /// Applies a write to a copy of the state at `zxid`. Returns its reply, or `None` if it changes a znode.
     pub fn reply_without_change(&self, kind: u8, payload: &[u8], zxid: u64) -> Option<Vec<u8>> {
         let nodes = self.nodes.iter().filter_map(|(path, versions)| {
-            Some((path.clone(), vec![versions.iter().rfind(|(written, _)| *written <= zxid)?.clone()]))
+            Some((path.clone(), vec![versions.iter().rfind(|(write_zxid, _)| *write_zxid <= zxid)?.clone()]))
         });
         let mut copy = Model { zxid, nodes: nodes.collect(), settings: self.settings, ..Model::default() };
         copy.sessions.insert(
             1,
-            Session { timeout_ms: 0, owner: Origin::default(), since: Nanos(0), has_secret: false },
+            Session { timeout_ms: 0, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false },
         );
         let envelope = Envelope { kind, session: 1, ..Envelope::default() };
-        copy.apply(&Stamp::default(), &Command { envelope, payload });
-        let is_unchanged = copy.nodes.values().flatten().all(|(written, _)| *written <= zxid);
+        copy.apply(&ApplyContext::default(), &Command { envelope, payload });
+        let is_unchanged = copy.nodes.values().flatten().all(|(write_zxid, _)| *write_zxid <= zxid);
         copy.outcomes.remove(&(zxid + 1)).filter(|_| is_unchanged).map(|outcome| outcome.reply)
     }
 }

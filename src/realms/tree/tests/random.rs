@@ -10,14 +10,14 @@ use super::super::jute::{Stat, Write};
 use super::super::ops::op;
 use super::super::store::table;
 use super::world::*;
-use crate::{Realm, Resume};
+use crate::{QueryCursor, Realm};
 
-fn copy(table: &Table) -> Table {
+fn copy_table(table: &Table) -> Table {
     let mut builder = Builder::new();
     let mut frozen = table.freeze();
     let mut key = Vec::new();
-    while let Some((at, value)) = frozen.next() {
-        at.copy_to(&mut key);
+    while let Some((stored_key, value)) = frozen.next() {
+        stored_key.copy_to(&mut key);
         builder.push(&key, value).unwrap();
     }
     builder.finish()
@@ -27,17 +27,21 @@ fn copy(table: &Table) -> Table {
 fn random_command(world: &mut World, rng: &mut Rng) {
     let names = ["/a", "/b", "/a/x", "/a/y", "/b/x", "/a/x/z", "/c"];
     let path = *rng.pick(&names);
-    let lists =
-        [acl::OPEN.to_vec(), acl::READ_ONLY.to_vec(), list(31, "digest", "u:h"), list(7, "ip", "127.0.0.1")];
-    let acl = rng.pick(&lists).clone();
-    let part = |rng: &mut Rng| -> (i32, Vec<u8>) {
+    let acls = [
+        acl::OPEN.to_vec(),
+        acl::READ_ONLY.to_vec(),
+        encode_acl(31, "digest", "u:h"),
+        encode_acl(7, "ip", "127.0.0.1"),
+    ];
+    let acl = rng.pick(&acls).clone();
+    let random_op = |rng: &mut Rng| -> (i32, Vec<u8>) {
         let path = *rng.pick(&names);
         match rng.below(8) {
-            5 => (op::TRY_REMOVE, versioned(path, -1)),
-            6 => (*rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]), versioned(path, 2)),
+            5 => (op::TRY_REMOVE, versioned_record(path, -1)),
+            6 => (*rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]), versioned_record(path, 2)),
             0 | 1 => (op::CREATE2, create_record(path, b"12", &acl, rng.below(5) as i32)),
-            2 => (op::DELETE, versioned(path, -1)),
-            3 => (op::CHECK, versioned(path, rng.below(3) as i32)),
+            2 => (op::DELETE, versioned_record(path, -1)),
+            3 => (op::CHECK, versioned_record(path, rng.below(3) as i32)),
             _ => {
                 let mut record = Vec::new();
                 record.put_bytes(path.as_bytes());
@@ -49,12 +53,12 @@ fn random_command(world: &mut World, rng: &mut Rng) {
     };
     match rng.below(12) {
         0 => {
-            let opened = world.open();
-            world.session = opened;
+            let session = world.open_session();
+            world.session = session;
         }
         1 if rng.chance(0.3) => {
             let old = world.session;
-            world.session = world.open();
+            world.session = world.open_session();
             world.expire(old);
         }
         2 => {
@@ -62,16 +66,16 @@ fn random_command(world: &mut World, rng: &mut Rng) {
             record.put_bytes(path.as_bytes());
             record.extend_from_slice(&acl);
             record.put_i32(-1);
-            world.client(op::SET_ACL, &record);
+            world.apply_request(op::SET_ACL, &record);
         }
         3..6 => {
-            let parts: Vec<_> = (0..rng.between(1, 5)).map(|_| part(rng)).collect();
+            let parts: Vec<_> = (0..rng.between(1, 5)).map(|_| random_op(rng)).collect();
             world.multi(&parts);
         }
         _ => {
-            let (code, record) = part(rng);
+            let (code, record) = random_op(rng);
             if code != op::CHECK {
-                world.client(code, &record);
+                world.apply_request(code, &record);
             }
         }
     }
@@ -85,49 +89,54 @@ fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
         for _ in 0..200 {
             worlds.iter_mut().zip(&mut rngs).for_each(|(world, rng)| random_command(world, rng));
         }
-        let [mut one, mut other] = worlds;
-        assert_eq!(digest(&mut one.tree), digest(&mut other.tree), "seed {seed}");
-        assert_eq!(one.events, other.events, "seed {seed}");
-        let tables: Vec<Table> = other.tree.tables().iter().map(copy).collect();
-        other.tree = Tree::new();
-        tables.into_iter().zip(other.tree.tables_mut()).for_each(|(new, place)| *place = new);
-        assert_eq!(other.tree.rebuild(), Ok(()));
+        let [mut first, mut second] = worlds;
+        assert_eq!(digest(&mut first.tree), digest(&mut second.tree), "seed {seed}");
+        assert_eq!(first.events, second.events, "seed {seed}");
+        let tables: Vec<Table> = second.tree.tables().iter().map(copy_table).collect();
+        second.tree = Tree::new();
+        tables.into_iter().zip(second.tree.tables_mut()).for_each(|(new, slot)| *slot = new);
+        assert_eq!(second.tree.rebuild(), Ok(()));
         for _ in 0..200 {
-            random_command(&mut one, &mut rngs[0]);
-            random_command(&mut other, &mut rngs[1]);
+            random_command(&mut first, &mut rngs[0]);
+            random_command(&mut second, &mut rngs[1]);
         }
-        assert_eq!(digest(&mut one.tree), digest(&mut other.tree), "seed {seed} after a load");
-        assert_eq!(one.events, other.events, "seed {seed} after a load");
-        check_consistency(&one);
+        assert_eq!(digest(&mut first.tree), digest(&mut second.tree), "seed {seed} after a load");
+        assert_eq!(first.events, second.events, "seed {seed} after a load");
+        check_consistency(&first);
     }
 }
 
 /// Checks that every znode has a parent with the right child count, and that every ephemeral znode has a session.
 fn check_consistency(world: &World) {
     let mut total = 1;
-    let mut todo = vec!["/".to_string()];
-    while let Some(path) = todo.pop() {
-        let stat = world.stat_of_any(&path);
+    let mut stack = vec!["/".to_string()];
+    while let Some(path) = stack.pop() {
+        let stat = world.stat_ignoring_acl(&path);
         let children = world.tree_children(&path);
         assert_eq!(stat.num_children as usize, children.len(), "{path}");
         if stat.ephemeral_owner != 0 {
-            assert!(world.tree.sessions.find(stat.ephemeral_owner as u64).is_some(), "{path} has no owner");
+            assert!(world.tree.sessions.get(stat.ephemeral_owner as u64).is_some(), "{path} has no owner");
         }
         total += children.len() as u64;
-        todo.extend(children.iter().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
+        stack.extend(children.iter().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
     }
     assert_eq!(total, world.tree.store.tables[table::NODES].len());
 }
 
 impl World {
-    fn stat_of_any(&self, path: &str) -> Stat {
+    fn stat_ignoring_acl(&self, path: &str) -> Stat {
         self.tree.store.node(path.as_bytes()).unwrap().stat()
     }
 
     fn tree_children(&self, path: &str) -> Vec<String> {
         let mut names = Vec::new();
-        let each = |name: &[u8]| names.push(String::from_utf8_lossy(name).into_owned());
-        assert!(self.tree.store.children(path.as_bytes(), &mut Resume::default(), &mut { usize::MAX }, each));
+        let collect = |name: &[u8]| names.push(String::from_utf8_lossy(name).into_owned());
+        assert!(self.tree.store.children(
+            path.as_bytes(),
+            &mut QueryCursor::default(),
+            &mut { usize::MAX },
+            collect
+        ));
         names
     }
 }

@@ -3,16 +3,16 @@
 use super::super::ops::{code, op};
 use super::super::read::Query;
 use super::super::{acl, multi};
-use super::world::{World, create_record, digest, list, results, versioned, watched};
+use super::world::{World, create_record, digest, encode_acl, multi_errors, read_record, versioned_record};
 use crate::machine::LIMITS_LEVEL;
-use crate::{Flow, Mark, Realm};
+use crate::{Progress, QueryBudget, Realm};
 
-/// A tree in which `/t` has so many bytes and children.
-fn tree(bytes: usize, children: usize) -> World {
+/// Builds a tree in which `/t` has the given data size and number of children.
+fn world_with_tree(bytes: usize, children: usize) -> World {
     let mut world = World::new();
-    world.at.level = LIMITS_LEVEL;
+    world.ctx.level = LIMITS_LEVEL;
     world.create("/t", 0).unwrap();
-    (0..children).for_each(|nth| drop(world.create(&format!("/t/{nth}"), 0).unwrap()));
+    (0..children).for_each(|index| drop(world.create(&format!("/t/{index}"), 0).unwrap()));
     world.set("/t", &vec![0; bytes], -1).unwrap();
     world
 }
@@ -20,25 +20,26 @@ fn tree(bytes: usize, children: usize) -> World {
 /// Runs the parts and then a check that fails. Returns the first error, which is `NO_NODE` if all parts were executed.
 fn first_error(world: &mut World, parts: &[(i32, Vec<u8>)]) -> i32 {
     let before = digest(&mut world.tree)[0];
-    let (_, body) = world.multi(&[parts, &[(op::CHECK, versioned("/none", -1))]].concat());
+    let (_, body) = world.multi(&[parts, &[(op::CHECK, versioned_record("/none", -1))]].concat());
     assert_eq!(digest(&mut world.tree)[0], before);
-    results(&body).into_iter().find(|err| *err != code::OK).unwrap()
+    multi_errors(&body).into_iter().find(|err| *err != code::OK).unwrap()
 }
 
 fn create_and_delete(path: &str, times: usize) -> Vec<(i32, Vec<u8>)> {
-    let pair = [(op::CREATE, create_record(path, b"", acl::OPEN, 0)), (op::DELETE, versioned(path, -1))];
+    let pair =
+        [(op::CREATE, create_record(path, b"", acl::OPEN, 0)), (op::DELETE, versioned_record(path, -1))];
     pair.into_iter().cycle().take(2 * times).collect()
 }
 
 #[test]
 fn a_multi_does_not_remove_a_large_subtree_that_it_may_have_to_restore() {
-    let removal = [(op::REMOVE_RECURSIVE, versioned("/t", -1))];
-    assert_eq!(first_error(&mut tree(0, 3000), &removal), code::NO_NODE);
-    for mut world in [tree(0, 5000), tree(1 << 20, 70)] {
+    let removal = [(op::REMOVE_RECURSIVE, versioned_record("/t", -1))];
+    assert_eq!(first_error(&mut world_with_tree(0, 3000), &removal), code::NO_NODE);
+    for mut world in [world_with_tree(0, 5000), world_with_tree(1 << 20, 70)] {
         assert_eq!(first_error(&mut world, &removal), code::NOT_EMPTY);
-        world.at.level = LIMITS_LEVEL - 1;
+        world.ctx.level = LIMITS_LEVEL - 1;
         assert_eq!(first_error(&mut world, &removal), code::NO_NODE, "old logs keep their effect");
-        world.at.level = LIMITS_LEVEL;
+        world.ctx.level = LIMITS_LEVEL;
         world.multi(&removal);
         assert_eq!(world.stat("/t"), Err(code::NO_NODE), "the last part has no limit");
     }
@@ -46,47 +47,50 @@ fn a_multi_does_not_remove_a_large_subtree_that_it_may_have_to_restore() {
 
 #[test]
 fn a_multi_does_not_rewrite_a_large_parent_without_limit() {
-    assert_eq!(first_error(&mut tree(1000, 0), &create_and_delete("/t/a", 5000)), code::NO_NODE);
-    assert_eq!(first_error(&mut tree(1 << 20, 0), &create_and_delete("/t/a", 50)), code::BAD_ARGUMENTS);
+    assert_eq!(first_error(&mut world_with_tree(1000, 0), &create_and_delete("/t/a", 5000)), code::NO_NODE);
+    assert_eq!(
+        first_error(&mut world_with_tree(1 << 20, 0), &create_and_delete("/t/a", 50)),
+        code::BAD_ARGUMENTS
+    );
 }
 
 #[test]
 fn a_multi_does_not_count_the_usage_of_a_quota_without_limit() {
-    let mut world = tree(0, 2000);
+    let mut world = world_with_tree(0, 2000);
     world.create("/zookeeper/quota/t", 0).unwrap();
     let parts = create_and_delete("/zookeeper/quota/t/zookeeper_stats", 200);
     assert_eq!(first_error(&mut world, &parts[..2]), code::NO_NODE);
     assert_eq!(first_error(&mut world, &parts), code::BAD_ARGUMENTS);
 }
 
-/// Lists the children of `/t` so many times in one `multiRead`, in short turns. Returns the error code of the response.
+/// Lists the children of `/t` repeatedly in one `multiRead`, in short turns. Returns the response's error code.
 fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
     let (mut record, mut query, mut out) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..times {
-        multi::header(op::FILTERED_LIST, -1, &mut record);
-        record.extend([watched("/t"), vec![filter]].concat());
+        multi::write_header(op::FILTERED_LIST, -1, &mut record);
+        record.extend([read_record("/t"), vec![filter]].concat());
     }
-    multi::end(&mut record);
-    Query { session: 0, ids: world.ids.bytes(), code: op::MULTI_READ, record: &record }.write(&mut query);
-    let mut mark = Mark { visits: 100, at: None };
-    while world.tree.read_on(&query, &mut mark, &mut out) == Flow::Again {
-        mark.visits = 100;
+    multi::write_end(&mut record);
+    Query { session: 0, ids: world.ids.bytes(), opcode: op::MULTI_READ, record: &record }.write(&mut query);
+    let mut budget = QueryBudget { visits: 100, resume: None };
+    while world.tree.read_step(&query, &mut budget, &mut out) == Progress::Pending {
+        budget.visits = 100;
     }
     i32::from_be_bytes(out[8..12].try_into().unwrap())
 }
 
 #[test]
 fn a_multi_read_does_not_scan_without_limit() {
-    let (world, ephemeral) = (tree(0, 2000), 2);
+    let (world, ephemeral) = (world_with_tree(0, 2000), 2);
     assert_eq!(list_repeatedly(&world, ephemeral, 10), code::OK);
     assert_eq!(list_repeatedly(&world, ephemeral, 300), code::SYSTEM_ERROR);
 }
 
-/// The response then becomes shorter during a turn.
+/// The failure discards output from earlier turns, so the response shrinks during a turn.
 #[test]
 fn a_part_of_a_multi_read_can_fail_in_a_later_turn() {
-    let (mut world, persistent) = (tree(0, 300), 1);
-    let hidden = create_record("/t/z", b"", &list(acl::perm::WRITE, "world", "anyone"), 0);
-    assert_eq!(world.client(op::CREATE, &hidden).0, code::OK);
+    let (mut world, persistent) = (world_with_tree(0, 300), 1);
+    let hidden = create_record("/t/z", b"", &encode_acl(acl::perm::WRITE, "world", "anyone"), 0);
+    assert_eq!(world.apply_request(op::CREATE, &hidden).0, code::OK);
     assert_eq!(list_repeatedly(&world, persistent, 1), code::OK);
 }

@@ -7,7 +7,7 @@ use quorate_state::RealmId;
 
 use super::server::{RECURSOR, Server};
 use super::{ACTIONS, CONNECTIONS, Options, Record, Target, frames, split_once};
-use crate::fixture::MEMORY;
+use crate::fixture::MEMORY_BYTES;
 use crate::{Event, Node, Protocol};
 
 // The actions. All other numbers send a framed request and wait until the node is idle.
@@ -15,7 +15,7 @@ const PIPELINE: usize = 1;
 /// Sends the bytes without framing.
 const RAW: usize = 2;
 /// Opens a new connection, and sends the bytes in place of the handshake.
-const GREET: usize = 3;
+const HANDSHAKE: usize = 3;
 const CLOSE: usize = 4;
 const WAIT: usize = 5;
 const STALL: usize = 6;
@@ -33,11 +33,11 @@ const SPLIT: usize = 12;
 const READ: usize = 13;
 
 /// With one more digit, this stands for one of the last UUIDs that the node has sent.
-pub const ID: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
+pub const ID_PLACEHOLDER: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
 /// Stands for the last token that etcd's gateway has issued.
-const LAST_TOKEN: &[u8] = b"$token";
+const TOKEN_PLACEHOLDER: &[u8] = b"$token";
 /// Stands for the number of a repetition.
-const REPETITION: &[u8] = b"$#";
+const COUNTER_PLACEHOLDER: &[u8] = b"$#";
 
 // These limits keep an execution short.
 const WAIT_MS_MAX: u32 = 70_000;
@@ -55,7 +55,7 @@ impl Target {
         }
     }
 
-    fn greeting(self, connection: usize) -> Vec<u8> {
+    fn handshake(self, connection: usize) -> Vec<u8> {
         self.protocol(connection).client(connection >= CONNECTIONS / 2).connect(&mut Rng::new(0))
     }
 }
@@ -65,9 +65,9 @@ struct Clients {
     server: Server,
     slots: [Option<u32>; CONNECTIONS],
     /// The number of the current request.
-    nth: u32,
+    sequence: u32,
     /// The UUIDs, tokens, or session ids with their passwords, that the node has sent.
-    issued: Vec<Vec<u8>>,
+    issued_ids: Vec<Vec<u8>>,
     wait_ms_left: u32,
     repetitions_left: u8,
     large_bytes_left: usize,
@@ -84,8 +84,8 @@ pub fn run<'a>(
         target,
         server: Server::new(target, options),
         slots: [None; CONNECTIONS],
-        nth: 0,
-        issued: Vec::new(),
+        sequence: 0,
+        issued_ids: Vec::new(),
         wait_ms_left: WAIT_MS_MAX,
         repetitions_left: REPETITIONS_MAX,
         large_bytes_left: LARGE_BYTES_MAX,
@@ -93,21 +93,21 @@ pub fn run<'a>(
     on_ready();
     for record in records {
         clients.read_responses();
-        clients.act(Record { body: &clients.substitute(record.body), ..record });
+        clients.execute(Record { body: &clients.substitute(record.body), ..record });
         if record.action != PIPELINE {
             clients.play(Event::Run { millis: 0 });
         }
     }
     let mut node = clients.server.node;
     node.play_all(clients.slots.into_iter().flatten().map(|slot| Event::Close { slot }));
-    node.commit(RealmId::Register, &[(register::WRITE, register::write(0, 1))]);
+    node.commit(RealmId::Register, &[(register::WRITE, register::encode_write(0, 1))]);
     node
 }
 
 impl Clients {
     fn play(&mut self, event: Event) {
         self.server.node.play(event, |turn| {
-            assert!(turn.peak <= MEMORY, "the {} stage exceeds the memory budget", turn.stage);
+            assert!(turn.peak <= MEMORY_BYTES, "the {} stage exceeds the memory budget", turn.stage);
             true
         });
     }
@@ -117,22 +117,23 @@ impl Clients {
         if let Some(slot) = self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot)) {
             return slot;
         }
-        let (slot, protocol) = (self.nth, self.target.protocol(connection));
+        let (slot, protocol) = (self.sequence, self.target.protocol(connection));
         // The gateway rejects client certificates if authentication is on.
-        let is_stranger = connection >= CONNECTIONS / 2 || protocol == Protocol::Gateway;
-        self.play(Event::Connect { slot, protocol, is_stranger });
+        let is_anonymous = connection >= CONNECTIONS / 2 || protocol == Protocol::Gateway;
+        self.play(Event::Connect { slot, protocol, is_anonymous });
         if !is_raw {
-            self.play(Event::Bytes { slot, bytes: self.target.greeting(connection) });
+            self.play(Event::Bytes { slot, bytes: self.target.handshake(connection) });
         }
         self.play(Event::Run { millis: 0 });
         *self.slots[connection].insert(slot)
     }
 
-    fn act(&mut self, record: Record<'_>) {
-        self.nth += 1;
+    fn execute(&mut self, record: Record<'_>) {
+        self.sequence += 1;
         let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
-        let (protocol, nth) = (self.target.protocol(connection), self.nth);
-        let slot = self.connect(connection, action == GREET || (action, protocol) == (WRAPPED, Protocol::Zk));
+        let (protocol, sequence) = (self.target.protocol(connection), self.sequence);
+        let slot =
+            self.connect(connection, action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk));
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),
             (STALL, _) => return self.play(Event::Stall { slot }),
@@ -143,90 +144,100 @@ impl Clients {
                 return self.play(Event::Run { millis });
             }
             (DATAGRAM, Protocol::Dns) => return self.play(Event::Datagram(body.into())),
-            (OTHER, Protocol::Zk) => return self.server.show_page(argument),
+            (OTHER, Protocol::Zk) => return self.server.render_page(argument),
             (OTHER, Protocol::Consul) => return self.server.respond_to_probe(argument, rest),
             (OTHER, Protocol::Dns) => return self.respond_as_recursor(body),
-            (RAW | GREET, _) => body.into(),
+            (RAW | HANDSHAKE, _) => body.into(),
             (REPEAT, _) => {
                 let count = argument.min(self.repetitions_left);
                 self.repetitions_left -= count;
-                self.nth += u32::from(count);
-                let request = |nth| {
-                    frames::frame(protocol, nth, &replace(rest, REPETITION, format!("{nth:02x}").as_bytes()))
+                self.sequence += u32::from(count);
+                let request = |sequence| {
+                    frames::frame(
+                        protocol,
+                        sequence,
+                        &replace(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes()),
+                    )
                 };
-                Vec::from_iter((nth..self.nth).map(request)).concat()
+                Vec::from_iter((sequence..self.sequence).map(request)).concat()
             }
             (LARGE_WRITE, _) => {
                 let size = (usize::from(argument).pow(2) * 8).min(self.large_bytes_left);
                 self.large_bytes_left -= size;
-                frames::large_write(protocol, nth, size)
+                frames::large_write(protocol, sequence, size)
             }
             (WRAPPED | OTHER, Protocol::Etcd) => {
                 let (headers, content) = split_once(body, b"\n\n").unwrap_or((b"", body));
-                (if action == WRAPPED { frames::grpc } else { frames::http2 })(nth, headers, content)
+                (if action == WRAPPED { frames::grpc_frames } else { frames::http2_frames })(
+                    sequence, headers, content,
+                )
             }
-            (WRAPPED, Protocol::Gateway) => frames::websocket(argument, rest),
-            (WRAPPED, Protocol::Consul) => frames::restore(body),
+            (WRAPPED, Protocol::Gateway) => frames::websocket_frame(argument, rest),
+            (WRAPPED, Protocol::Consul) => frames::restore_request(body),
             (WRAPPED, Protocol::Zk) => {
                 let timeout_ms = (u32::from(argument) * 100).to_be_bytes();
-                frames::frame(protocol, nth, &[&[0; 12][..], &timeout_ms, self.issued(argument)].concat())
+                frames::frame(
+                    protocol,
+                    sequence,
+                    &[&[0; 12][..], &timeout_ms, self.issued_id(argument)].concat(),
+                )
             }
             (SPLIT, _) => {
-                let mut bytes = frames::frame(protocol, nth, rest);
+                let mut bytes = frames::frame(protocol, sequence, rest);
                 let second = bytes.split_off(bytes.len() * usize::from(argument) / 256);
                 self.play(Event::Bytes { slot, bytes });
                 self.play(Event::Run { millis: 0 });
                 second
             }
-            _ => frames::frame(protocol, nth, body),
+            _ => frames::frame(protocol, sequence, body),
         };
         self.play(Event::Bytes { slot, bytes });
     }
 
     /// Sends `response` with the id of the node's last query.
     fn respond_as_recursor(&mut self, response: &[u8]) {
-        let Some((at, query)) = self.server.node.ports.upstream_query.take() else { return };
-        let mut all = Datagrams::default();
-        all.push(RECURSOR, |out| out.extend([&query[..2], response].concat()));
-        self.server.node.on_net(NetEvent::Datagrams { at, all: &all });
+        let Some((listener, query)) = self.server.node.ports.upstream_query.take() else { return };
+        let mut datagrams = Datagrams::default();
+        datagrams.push(RECURSOR, |out| out.extend([&query[..2], response].concat()));
+        self.server.node.on_net(NetEvent::Datagrams { listener, datagrams: &datagrams });
     }
 
     /// Remembers the values that a fuzzer cannot guess.
     fn read_responses(&mut self) {
         for output in std::mem::take(&mut self.server.node.output).into_values() {
-            let after = |name: &[u8]| Some(split_once(split_once(&output, name)?.1, b"\"")?.0);
-            let found = match self.target {
+            let value_after = |name: &[u8]| Some(split_once(split_once(&output, name)?.1, b"\"")?.0);
+            let ids = match self.target {
                 Target::Zk => vec![output.get(12..40).filter(|session| session[8..12] == [0, 0, 0, 16])],
-                Target::Etcd => vec![after(b"token\":\"")],
-                Target::Consul => [after(b"ID\":\""), after(b"SecretID\":\"")]
-                    .map(|id| id.filter(|id| id.len() == ID.len() + 1))
+                Target::Etcd => vec![value_after(b"token\":\"")],
+                Target::Consul => [value_after(b"ID\":\""), value_after(b"SecretID\":\"")]
+                    .map(|id| id.filter(|id| id.len() == ID_PLACEHOLDER.len() + 1))
                     .into(),
                 _ => Vec::new(),
             };
-            for value in found.into_iter().flatten() {
-                if !self.issued.iter().any(|known| known == value) {
-                    self.issued.push(value.into());
+            for value in ids.into_iter().flatten() {
+                if !self.issued_ids.iter().any(|existing| existing == value) {
+                    self.issued_ids.push(value.into());
                 }
             }
         }
     }
 
-    fn issued(&self, age: u8) -> &[u8] {
-        self.issued.iter().rev().cycle().nth(usize::from(age % 8)).map_or(&[], |value| value)
+    fn issued_id(&self, age: u8) -> &[u8] {
+        self.issued_ids.iter().rev().cycle().nth(usize::from(age % 8)).map_or(&[], |value| value)
     }
 
     fn substitute(&self, mut body: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        while let Some((front, [digit, rest @ ..])) = split_once(body, ID.as_bytes()) {
-            out.extend([front, self.issued(*digit)].concat());
+        while let Some((prefix, [digit, rest @ ..])) = split_once(body, ID_PLACEHOLDER.as_bytes()) {
+            out.extend([prefix, self.issued_id(*digit)].concat());
             body = rest;
         }
-        [out, replace(body, LAST_TOKEN, self.issued(0))].concat()
+        [out, replace(body, TOKEN_PLACEHOLDER, self.issued_id(0))].concat()
     }
 }
 
 fn replace(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
-    split_once(bytes, old).map_or_else(|| bytes.into(), |(front, rest)| [front, new, rest].concat())
+    split_once(bytes, old).map_or_else(|| bytes.into(), |(prefix, rest)| [prefix, new, rest].concat())
 }
 
 /// The mutator adds these records, so that the fuzzer need not guess valid requests. The corpus has examples of the other actions.
@@ -246,7 +257,7 @@ pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
             [header.as_bytes(), b"\n\n", &frames::random_body(Protocol::Etcd, rng)].concat()
         }
         (CLOSE | WAIT | STALL | READ | LARGE_WRITE | WRAPPED | OTHER, _) => argument,
-        (GREET, _) => target.greeting(connection),
+        (HANDSHAKE, _) => target.handshake(connection),
         (RAW, Protocol::Etcd) => frames::random_request(Protocol::Http2, rng),
         (RAW, protocol) => frames::random_request(protocol, rng),
         (REPEAT | SPLIT, protocol) => [argument, frames::random_body(protocol, rng)].concat(),

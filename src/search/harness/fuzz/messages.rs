@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_base::sum::crc32c;
+use quorate_base::checksum::crc32c;
 use quorate_base::{BootCount, Chain, Epoch, Index, MemberChange, Membership, Nanos, NodeId, Origin, Rng};
-use quorate_journal::Builder;
-use quorate_journal::parcel::Base;
-use quorate_realms::machine::NEWEST;
-use quorate_replica::{Append, Hello, LogPoint, Msg, Replica, Standing};
+use quorate_journal::BatchBuilder;
+use quorate_journal::message::Base;
+use quorate_realms::machine::ADVERTISED_LEVEL;
+use quorate_replica::{Append, Hello, LogPosition, Msg, PeerState, Replica};
 use quorate_state::Command;
 
 use super::cluster::{address, member, member_id};
@@ -15,33 +15,38 @@ use super::{Options, Record, Target, clients};
 use crate::fixture::CLUSTER;
 
 /// The bytes of a message or a hello that come before the checksummed content.
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 pub fn hello(from: usize, to: usize) -> Hello {
     Hello {
         cluster: CLUSTER,
         from: member_id(from),
         to: member_id(to).id,
-        standing: Standing { boot: BootCount(9), promised: Epoch(9), last: Index(99), newest: NEWEST },
-        call: 9,
+        peer_state: PeerState {
+            boot: BootCount(9),
+            promised: Epoch(9),
+            last_index: Index(99),
+            max_level: ADVERTISED_LEVEL,
+        },
+        connection_seq: 9,
         address: Some(address(from)),
         nonce: Some([1; 32]),
-        signed: None,
+        signature: None,
     }
 }
 
 /// Corrects the checksum of a hello.
 pub fn with_checksum(hello: &[u8]) -> Vec<u8> {
     let mut out = hello.to_vec();
-    if hello.len() > HEADER {
-        out[HEADER - 4..HEADER].copy_from_slice(&crc32c(&hello[HEADER..]).to_le_bytes());
+    if hello.len() > HEADER_BYTES {
+        out[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc32c(&hello[HEADER_BYTES..]).to_le_bytes());
     }
     out
 }
 
 /// Adds the header of a message.
-pub fn frame(fixed: &[u8], batches: &[u8]) -> Vec<u8> {
-    let content = [&(fixed.len() as u32).to_le_bytes(), fixed].concat();
+pub fn frame(fixed_part: &[u8], batches: &[u8]) -> Vec<u8> {
+    let content = [&(fixed_part.len() as u32).to_le_bytes(), fixed_part].concat();
     let length = ((4 + content.len() + batches.len()) as u32).to_le_bytes();
     [&length[..], &crc32c(&length).to_le_bytes(), &crc32c(&content).to_le_bytes(), &content, batches].concat()
 }
@@ -54,14 +59,14 @@ pub fn encode(message: &Msg) -> Vec<u8> {
 
 /// A message with a valid batch that continues the receiver's log. `mode` selects the flags, the epoch and the kind of message.
 pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
-    let (last, mut builder) = (receiver.last(), Builder::default());
+    let (last, mut builder) = (receiver.last_index(), BatchBuilder::default());
     let (epoch, index) = (Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1)), Index(last.0 + 1));
-    let prev = receiver.batch(last).map_or_else(LogPoint::default, |batch| LogPoint {
+    let prev = receiver.batch(last).map_or_else(LogPosition::default, |batch| LogPosition {
         index: last,
         epoch: batch.epoch(),
         chain: batch.chain(),
     });
-    builder.push(&commands[..commands.len() / 16 * 16], Command::all(commands).count() as u32);
+    builder.push(&commands[..commands.len() / 16 * 16], Command::decode_all(commands).count() as u32);
     let batch =
         builder.seal(CLUSTER, epoch, index, prev.chain, (mode & 7).into(), 0, Nanos::from_millis(100_000));
     match mode & 16 {
@@ -69,11 +74,11 @@ pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
             epoch,
             commit: index,
             prev,
-            answer: true,
+            needs_response: true,
             batches: vec![batch],
             ..Append::default()
         }),
-        _ => Msg::Have { batch },
+        _ => Msg::BatchResponse { batch },
     }
 }
 
@@ -84,8 +89,8 @@ pub fn random_command(rng: &mut Rng) -> Vec<u8> {
     let node =
         clients::run(target, Options(0), records.iter().filter_map(|bytes| Record::decode(bytes)), || ());
     let (replica, mut out) = (node.core.order.replica(), Vec::new());
-    let batch = replica.batch(Index(replica.last().0 - rng.between(1, 2)));
-    if let Some(command) = batch.and_then(|batch| Command::all(batch.body()).last()) {
+    let batch = replica.batch(Index(replica.last_index().0 - rng.between(1, 2)));
+    if let Some(command) = batch.and_then(|batch| Command::decode_all(batch.body()).last()) {
         command.envelope.write(command.payload, &mut out);
     }
     out
@@ -95,27 +100,42 @@ pub fn random_command(rng: &mut Rng) -> Vec<u8> {
 pub fn random_body(rng: &mut Rng) -> Vec<u8> {
     let number = |rng: &mut Rng| *rng.pick(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 5, 9, 1000, u64::MAX]);
     let (epoch, index, node) = (Epoch(number(rng)), Index(number(rng)), NodeId(rng.below(5) as u8));
-    let config = Membership::new((0..4).filter(|nth| *nth == 2 || rng.chance(0.6)).map(member).collect());
+    let config = Membership::new(
+        (0..4).filter(|member_index| *member_index == 2 || rng.chance(0.6)).map(member).collect(),
+    );
     let message = match rng.below(16) {
-        0 | 1 => Msg::Membership { epoch, at: index, config },
+        0 | 1 => Msg::Membership { epoch, index, config },
         2 => {
             let base = Base { index, epoch, chain: Chain(0), ticks: Nanos(0) };
-            Msg::Offer { epoch, leads: rng.chance(0.5), base, length: number(rng), config, config_at: index }
+            Msg::SnapshotOffer {
+                epoch,
+                is_leader: rng.chance(0.5),
+                base,
+                length: number(rng),
+                config,
+                config_index: index,
+            }
         }
         3 => {
             let address = address(rng.below(5) as usize).to_string();
             let change = match rng.below(5) {
-                0 => MemberChange::Add { node, address, votes: rng.chance(0.5) },
-                1 => MemberChange::Move { node, address },
+                0 => MemberChange::Add { node, address, is_voter: rng.chance(0.5) },
+                1 => MemberChange::UpdateAddress { node, address },
                 2 => MemberChange::Promote { node },
                 3 => MemberChange::Remove { node },
-                _ => MemberChange::Lead { node },
+                _ => MemberChange::TransferLeadership { node },
             };
-            Msg::Change { id: 1, change }
+            Msg::MemberChange { id: 1, change }
         }
         4 => {
             let origin = Origin::new(node, 1, BootCount(1));
-            Msg::Forward { epoch, origin, first: 1, count: 1, commands: Arc::new(random_command(rng)) }
+            Msg::Forward {
+                epoch,
+                origin,
+                first_sequence: 1,
+                count: 1,
+                commands: Arc::new(random_command(rng)),
+            }
         }
         _ => {
             // The other messages consist of a kind and some numbers.
@@ -124,5 +144,5 @@ pub fn random_body(rng: &mut Rng) -> Vec<u8> {
             return out;
         }
     };
-    encode(&message).split_off(HEADER)
+    encode(&message).split_off(HEADER_BYTES)
 }

@@ -46,9 +46,9 @@ struct Record<'a> {
 
 impl<'a> Record<'a> {
     fn decode(bytes: &'a [u8]) -> Option<Record<'a>> {
-        let (head, body) = bytes.split_first()?;
-        let head = usize::from(*head);
-        Some(Record { connection: head % CONNECTIONS, action: head / CONNECTIONS % ACTIONS, body })
+        let (selector, body) = bytes.split_first()?;
+        let selector = usize::from(*selector);
+        Some(Record { connection: selector % CONNECTIONS, action: selector / CONNECTIONS % ACTIONS, body })
     }
 
     fn encode(self) -> Vec<u8> {
@@ -76,21 +76,21 @@ impl Target {
     /// Changes one record of the input, or their sequence. `mutate_bytes` is the fuzzer's own mutator.
     pub fn mutate(self, input: &[u8], seed: u64, mutate_bytes: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
         let rng = &mut Rng::new(seed);
-        let mut all: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();
-        all[0].resize(1, 0);
-        let count = all.len() as u64;
+        let mut parts: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();
+        parts[0].resize(1, 0);
+        let count = parts.len() as u64;
         // Later records see more state, so they change more often.
-        let at = rng.below(count).max(rng.below(count)).max(1) as usize;
+        let index = rng.below(count).max(rng.below(count)).max(1) as usize;
         match rng.below(if count == 1 { 6 } else { 24 }) {
-            0 => all[0][0] ^= 1 << rng.below(8),
-            1..=4 => all.push(self.random_record(rng)),
-            5 => all.insert(at, self.random_record(rng)),
-            6..=8 => _ = all.remove(rng.between(1, count - 1) as usize),
-            9 => all.insert(rng.between(1, count) as usize, all[at].clone()),
-            10 if !all[at].is_empty() => all[at][0] ^= 1 << rng.below(6),
-            _ => mutate_bytes(&mut all[at]),
+            0 => parts[0][0] ^= 1 << rng.below(8),
+            1..=4 => parts.push(self.random_record(rng)),
+            5 => parts.insert(index, self.random_record(rng)),
+            6..=8 => _ = parts.remove(rng.between(1, count - 1) as usize),
+            9 => parts.insert(rng.between(1, count) as usize, parts[index].clone()),
+            10 if !parts[index].is_empty() => parts[index][0] ^= 1 << rng.below(6),
+            _ => mutate_bytes(&mut parts[index]),
         }
-        all.join(&SEPARATOR[..])
+        parts.join(&SEPARATOR[..])
     }
 
     fn random_record(self, rng: &mut Rng) -> Vec<u8> {
@@ -103,25 +103,26 @@ impl Target {
 
 /// Inserts up to three consecutive records of `other` into `input`.
 pub fn cross_over(input: &[u8], other: &[u8], seed: u64) -> Vec<u8> {
-    let (rng, mut all) = (&mut Rng::new(seed), Vec::from_iter(records(input)));
-    let [at, from, count] =
-        [all.len(), records(other).count().max(2) - 1, 3].map(|most| rng.between(1, most as u64) as usize);
-    all.splice(at..at, records(other).skip(from).take(count));
-    all.join(&SEPARATOR[..])
+    let (rng, mut parts) = (&mut Rng::new(seed), Vec::from_iter(records(input)));
+    let [index, from, count] =
+        [parts.len(), records(other).count().max(2) - 1, 3].map(|max| rng.between(1, max as u64) as usize);
+    parts.splice(index..index, records(other).skip(from).take(count));
+    parts.join(&SEPARATOR[..])
 }
 
 fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let at = (0..bytes.len()).find(|at| bytes[*at] == separator[0] && bytes[*at..].starts_with(separator))?;
-    Some((&bytes[..at], &bytes[at + separator.len()..]))
+    let offset = (0..bytes.len())
+        .find(|offset| bytes[*offset] == separator[0] && bytes[*offset..].starts_with(separator))?;
+    Some((&bytes[..offset], &bytes[offset + separator.len()..]))
 }
 
 fn records(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     std::iter::from_fn(move || {
-        let all = rest?;
+        let remaining = rest?;
         let record;
-        (record, rest) = split_once(all, &SEPARATOR).unzip();
-        record.or(Some(all))
+        (record, rest) = split_once(remaining, &SEPARATOR).unzip();
+        record.or(Some(remaining))
     })
 }
 

@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{Epoch, Index, Rng, Step};
-use quorate_pipeline::parcel::Ask;
-use quorate_pipeline::peer::{DOUBT, Proofs, Question};
-use quorate_realms::machine::NEWEST;
+use quorate_pipeline::message::AdminRequest;
+use quorate_pipeline::peer::{Authenticator, CHALLENGE_PREFIX, PeerQuery};
+use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_replica::{Hello, Msg};
 use quorate_state::Command;
 
@@ -24,18 +24,18 @@ use crate::heap;
 // The options.
 const AS_MEMBER: u8 = 1;
 /// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and they have its key.
-const THREE: u8 = 2;
+const THREE_MEMBERS: u8 = 2;
 
 // The actions. All other numbers send a message.
 /// A member submits a command. An outsider sends it in a batch.
 const COMMAND: usize = 1;
 const RAW: usize = 2;
 /// An outsider opens a new connection with this hello.
-const GREET: usize = 3;
+const HANDSHAKE: usize = 3;
 const CLOSE: usize = 4;
 const WAIT: usize = 5;
 /// An outsider asks for the members or for a page.
-const QUESTION: usize = 6;
+const QUERY: usize = 6;
 /// An outsider responds to a member's hello with these bytes. A member changes the next part of a state transfer.
 const TAMPER: usize = 7;
 const WRITE: usize = 8;
@@ -46,14 +46,14 @@ const RESTART: usize = 11;
 const ISOLATE: usize = 12;
 
 /// In a record, this separates a message from its batches.
-const BATCHES: &[u8] = b"$batches";
+const BATCHES_MARKER: &[u8] = b"$batches";
 const WAIT_MS_MAX: u64 = 12_000;
 const RESTARTS_MAX: usize = 3;
 /// The limit for all members together.
 const MEMORY_MAX: isize = 64 << 20;
 /// The sizes of a callee's challenge and of a caller's signed response.
-const CHALLENGE: usize = 72;
-const RESPONSE: usize = 104;
+const CHALLENGE_BYTES: usize = 72;
+const RESPONSE_BYTES: usize = 104;
 
 #[derive(Default)]
 struct Execution {
@@ -70,7 +70,7 @@ struct Execution {
 }
 
 pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_ready: fn()) {
-    let ((), growth) = heap::count(|| {
+    let ((), growth) = heap::measure(|| {
         let mut execution = Execution::new(options);
         on_ready();
         for record in records {
@@ -88,28 +88,38 @@ pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_r
 }
 
 fn position(process: &Process) -> (Epoch, Index) {
-    (process.replica().promised(), process.replica().last())
+    (process.replica().promised(), process.replica().last_index())
 }
 
 /// Whether the receiver has to trust the sender's account of its log, its state or its votes.
 fn needs_trust(message: &Msg) -> bool {
     use Msg::*;
-    matches!(message, Vote(_) | Voted { .. } | Append(_) | Appended { .. } | Mismatch { .. } | Offer { .. })
+    matches!(
+        message,
+        Vote(_)
+            | VoteResponse { .. }
+            | Append(_)
+            | AppendResponse { .. }
+            | AppendRejected { .. }
+            | SnapshotOffer { .. }
+    )
 }
 
 impl Execution {
     fn new(options: Options) -> Execution {
-        let mut cluster = Cluster::new(if options.has(THREE) { 3 } else { 2 });
-        cluster.run_until("reach the newest level", |one| one.core.order.level() == NEWEST);
-        if options.has(THREE) && !options.has(AS_MEMBER) {
+        let mut cluster = Cluster::new(if options.has(THREE_MEMBERS) { 3 } else { 2 });
+        cluster.run_until("reach the newest level", |process| process.core.order.level() == ADVERTISED_LEVEL);
+        if options.has(THREE_MEMBERS) && !options.has(AS_MEMBER) {
             cluster.stop(2);
-            cluster.run_until("elect a leader", |one| {
-                one.replica().leader().is_some_and(|id| id != member_id(2).id)
+            cluster.run_until("elect a leader", |process| {
+                process.replica().leader().is_some_and(|id| id != member_id(2).id)
             });
-            for one in &mut cluster.processes {
-                one.ask(Ask::Members(vec![Step::Remove { id: member_id(2).id }]));
+            for process in &mut cluster.processes {
+                process.send_admin_request(AdminRequest::ChangeMembers(vec![Step::Remove {
+                    id: member_id(2).id,
+                }]));
             }
-            cluster.run_until("remove a member", |one| one.replica().config().members().len() == 2);
+            cluster.run_until("remove a member", |process| process.replica().config().members().len() == 2);
         }
         let mut execution = Execution { cluster, ..Execution::default() };
         execution.check_agreement();
@@ -118,16 +128,16 @@ impl Execution {
 
     /// All members must apply a new write, and have the same state afterwards.
     fn check_agreement(&mut self) {
-        let revision = |one: &Process| one.core.apply.machine().registers().revision();
+        let revision = |process: &Process| process.core.apply.machine().registers().revision();
         let before = self.cluster.processes.iter().map(revision).max().unwrap_or(0);
         self.cluster.isolate(None);
         self.cluster.processes[0].write(0);
-        self.cluster.run_until("apply a write", |one| revision(one) > before);
+        self.cluster.run_until("apply a write", |process| revision(process) > before);
         let states = self
             .cluster
             .processes
             .iter_mut()
-            .filter_map(|one| Some((one.core.apply.applied(), one.core.apply.digest()?)));
+            .filter_map(|process| Some((process.core.apply.applied(), process.core.apply.digest()?)));
         let mut digests = BTreeMap::new();
         for (index, digest) in states {
             assert_eq!(*digests.entry(index).or_insert(digest), digest, "the members differ at {index}");
@@ -145,12 +155,12 @@ impl Execution {
         let from = record.connection % size;
         let ends = [Some(from), Some((from + 1) % size)];
         let (link, process) =
-            (self.cluster.open(|other| other == ends).pop(), &mut self.cluster.processes[from]);
+            (self.cluster.open_slots(|other| other == ends).pop(), &mut self.cluster.processes[from]);
         match record.action {
             WAIT => self.wait(argument),
             WRITE => process.write(argument.into()),
-            SNAPSHOT => process.ask(Ask::Snapshot),
-            TRANSFER => process.ask(Ask::Transfer(None)),
+            SNAPSHOT => process.send_admin_request(AdminRequest::Snapshot),
+            TRANSFER => process.send_admin_request(AdminRequest::TransferLeadership(None)),
             RESTART if self.restarts < RESTARTS_MAX => {
                 self.restarts += 1;
                 self.cluster.restart(from);
@@ -159,22 +169,23 @@ impl Execution {
             ISOLATE => self.cluster.isolate((argument % 2 == 0).then_some(from)),
             CLOSE => link.into_iter().for_each(|slot| self.cluster.close(slot)),
             COMMAND => {
-                if let Some(command) = Command::take(&mut &[rest, &[0; 16]].concat()[..]) {
+                if let Some(command) = Command::decode(&mut &[rest, &[0; 16]].concat()[..]) {
                     process.submit(command.envelope, command.payload);
                     self.is_faulty = true;
                 }
             }
             TAMPER => {
                 let mask = rest.to_vec();
-                self.cluster.tamper = Some(Box::new(move |bytes| change_part(bytes, argument.into(), &mask)));
+                self.cluster.tamper =
+                    Some(Box::new(move |bytes| corrupt_part(bytes, argument.into(), &mask)));
                 self.is_faulty = true;
             }
             _ => {
                 let bytes = framed(record.body);
-                if let Ok(Some(message)) = Msg::take(&mut &bytes[..]) {
+                if let Ok(Some(message)) = Msg::decode(&mut &bytes[..]) {
                     let encoded = encode(&message);
-                    let again = Msg::take(&mut &encoded[..]).ok().flatten();
-                    assert_eq!(again.as_ref().map(encode), Some(encoded), "encoding changes {message:?}");
+                    let decoded = Msg::decode(&mut &encoded[..]).ok().flatten();
+                    assert_eq!(decoded.as_ref().map(encode), Some(encoded), "encoding changes {message:?}");
                     if needs_trust(&message) {
                         return;
                     }
@@ -198,13 +209,13 @@ impl Execution {
             WAIT => self.wait(argument),
             CLOSE => self.slots[connection].into_iter().for_each(|slot| self.cluster.close(slot)),
             TAMPER => self.challenge = Some(body.into()),
-            QUESTION => self.ask(connection, body),
-            GREET => {
+            QUERY => self.send_query(connection, body),
+            HANDSHAKE => {
                 let bytes = messages::with_checksum(rest);
                 self.connect(connection);
-                match Hello::take(&mut &bytes[..]) {
+                match Hello::decode(&mut &bytes[..]) {
                     Ok(Some(hello)) if connection < CONNECTIONS / 2 => {
-                        self.greet(connection, hello, argument % 2 == 0)
+                        self.handshake(connection, hello, argument % 2 == 0)
                     }
                     _ => _ = self.send(connection, &bytes),
                 }
@@ -213,7 +224,7 @@ impl Execution {
                 if self.slots[connection].is_none_or(|slot| self.cluster.connections[&slot].is_closed) {
                     self.connect(connection);
                     if connection < CONNECTIONS / 2 {
-                        self.greet(connection, messages::hello(2, connection), true);
+                        self.handshake(connection, messages::hello(2, connection), true);
                     }
                 }
                 let bytes = match action {
@@ -244,49 +255,54 @@ impl Execution {
         self.cluster.run(0);
         let received = &self.cluster.connections[&slot].received;
         assert!(
-            connection < CONNECTIONS / 2 || received.len() <= CHALLENGE,
+            connection < CONNECTIONS / 2 || received.len() <= CHALLENGE_BYTES,
             "a caller without the secret has received a response"
         );
         received
     }
 
-    fn greet(&mut self, connection: usize, hello: Hello, has_key: bool) {
-        let (mut proofs, mut bytes) = (Proofs::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
+    fn handshake(&mut self, connection: usize, hello: Hello, has_key: bool) {
+        let (mut proofs, mut bytes) =
+            (Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
         proofs.secrets = Some(SECRETS.clone());
-        let hello = proofs.sign(hello);
+        let hello = proofs.sign_hello(hello);
         hello.encode(&mut bytes);
-        if let Ok(Some((response, _))) = proofs.answer(&hello, self.send(connection, &bytes)) {
+        if let Ok(Some((response, _))) = proofs.respond(&hello, self.send(connection, &bytes)) {
             self.send(connection, &response);
             self.check_disclosure();
         }
     }
 
-    fn ask(&mut self, connection: usize, page: &[u8]) {
-        let question = if page.is_empty() {
-            Question::Members
+    fn send_query(&mut self, connection: usize, page: &[u8]) {
+        let query = if page.is_empty() {
+            PeerQuery::Members
         } else {
-            Question::Page(String::from_utf8_lossy(page).into())
+            PeerQuery::Page(String::from_utf8_lossy(page).into())
         };
         self.connect(connection);
-        if let Some(nonce) =
-            self.send(connection, &question.encode()).strip_prefix(DOUBT).and_then(<[u8]>::first_chunk)
+        if let Some(nonce) = self
+            .send(connection, &query.encode())
+            .strip_prefix(CHALLENGE_PREFIX)
+            .and_then(<[u8]>::first_chunk)
         {
             let secrets = (connection < CONNECTIONS / 2).then_some(&*SECRETS);
-            let proof = question.show(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
+            let proof =
+                query.challenge_response(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
             self.send(connection, &proof);
         }
     }
 
     /// Accepts the members' connections to outsiders, and checks their messages.
     fn check_disclosure(&mut self) {
-        for slot in self.cluster.open(|ends| ends[CALLEE].is_none()) {
+        for slot in self.cluster.open_slots(|ends| ends[CALLEE].is_none()) {
             let received = &self.cluster.connections[&slot].received;
             if !self.accepted.contains_key(&slot)
-                && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::take(&mut &received[..])
+                && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::decode(&mut &received[..])
             {
-                self.accepted.insert(slot, received.len() + RESPONSE);
+                self.accepted.insert(slot, received.len() + RESPONSE_BYTES);
                 let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
-                let challenge = self.challenge.take().unwrap_or([DOUBT, &[0; 32], &proof].concat());
+                let challenge =
+                    self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
                 self.cluster.deliver(slot, CALLER, &challenge);
             }
         }
@@ -294,28 +310,28 @@ impl Execution {
         for (slot, offset) in &mut self.accepted {
             let received = &self.cluster.connections[slot].received;
             let Some(mut rest) = received.get(*offset..) else { continue };
-            while let Some(message) = Msg::take(&mut rest).expect("members send valid messages") {
+            while let Some(message) = Msg::decode(&mut rest).expect("members send valid messages") {
                 assert!(matches!(message, Msg::Membership { .. }), "an outsider has received {message:?}");
             }
             *offset = received.len() - rest.len();
         }
         assert!(
-            self.cluster.processes.iter().all(|one| one.pages.is_empty()),
+            self.cluster.processes.iter().all(|process| process.page_requests.is_empty()),
             "an outsider has reached the admin door"
         );
     }
 }
 
 fn framed(body: &[u8]) -> Vec<u8> {
-    let (fixed, batches) = split_once(body, BATCHES).unwrap_or((body, b""));
-    frame(fixed, batches)
+    let (fixed_part, batches) = split_once(body, BATCHES_MARKER).unwrap_or((body, b""));
+    frame(fixed_part, batches)
 }
 
 /// If the frames begin with a part of a state transfer, changes its bytes from `offset` on. An empty mask truncates them.
-fn change_part(frames: &mut Vec<u8>, offset: usize, mask: &[u8]) -> bool {
+fn corrupt_part(frames: &mut Vec<u8>, offset: usize, mask: &[u8]) -> bool {
     let mut rest = &frames[..];
-    let Ok(Some(mut message)) = Msg::take(&mut rest) else { return false };
-    let Msg::Part { bytes, .. } = &mut message else { return false };
+    let Ok(Some(mut message)) = Msg::decode(&mut rest) else { return false };
+    let Msg::SnapshotPart { bytes, .. } = &mut message else { return false };
     let offset = bytes.len() * offset / 256;
     bytes[offset..].iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
     if mask.is_empty() {
@@ -331,8 +347,8 @@ pub fn random_record(rng: &mut Rng) -> Vec<u8> {
     let mut body = vec![rng.next_u64() as u8];
     match action {
         COMMAND => body.extend(messages::random_command(rng)),
-        GREET => messages::hello(rng.below(5) as usize, connection % 2).encode(&mut body),
-        QUESTION => body = rng.pick(&["", "status"]).as_bytes().into(),
+        HANDSHAKE => messages::hello(rng.below(5) as usize, connection % 2).encode(&mut body),
+        QUERY => body = rng.pick(&["", "status"]).as_bytes().into(),
         RAW => body = framed(&messages::random_body(rng)),
         CLOSE..=ISOLATE => {}
         _ => body = messages::random_body(rng),
@@ -348,7 +364,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "an outsider has received Append")]
     fn the_target_notices_a_disclosed_log() {
-        let mut execution = Execution::new(Options(THREE | AS_MEMBER));
+        let mut execution = Execution::new(Options(THREE_MEMBERS | AS_MEMBER));
         execution.cluster.stop(2);
         execution.wait(250);
         for _ in 0..3 {

@@ -8,30 +8,30 @@ use std::sync::Arc;
 use quorate_base::{MemberChange, Nanos, NodeId, Origin};
 use quorate_doors::consul::datacenters::Datacenters;
 use quorate_doors::probe::{self, Probe, Step};
-use quorate_doors::{Counted, Doors, Seen, consul, consul_dns, etcd, native, zk};
-use quorate_pipeline::account::Account;
-use quorate_pipeline::edge::{Edge, Limits};
-use quorate_pipeline::node::Core;
-use quorate_pipeline::parcel::EdgeIn;
-use quorate_realms::catalog::rights::{ANONYMOUS, By};
-use quorate_realms::kv::ops::{self, Act};
+use quorate_doors::{Doors, NodeMetrics, NodeState, consul, consul_dns, etcd, native, zk};
+use quorate_pipeline::account::MemoryAccount;
+use quorate_pipeline::edge::{ConnectionLimits, Edge};
+use quorate_pipeline::message::EdgeIn;
+use quorate_pipeline::node::CoreStages;
+use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
+use quorate_realms::kv::ops::{self, AuthOp};
 use quorate_realms::tree::Settings;
 use quorate_realms::tree::acl::Scheme;
 use quorate_state::RealmId;
 
 use super::{Options, Target};
-use crate::fixture::{CATALOG, CLUSTER, MEMORY, TOKEN, USER, consul_put};
+use crate::fixture::{CATALOG_REQUESTS, CLUSTER, MEMORY_BYTES, TOKEN, USER, consul_put};
 use crate::{Event, Node, Protocol, Setup};
 
 // The options.
 /// Access control is on.
-const GUARDED: u8 = 1;
+const AUTH_ENABLED: u8 = 1;
 /// Local sessions for ZooKeeper, JSON Web Tokens for etcd, and the default policy `allow` for Consul.
 const ALTERNATIVE: u8 = 2;
 /// The doors use their optional restrictions.
 const STRICT: u8 = 4;
 /// Queues and turns are so small that a few requests fill them.
-const SMALL: u8 = 8;
+const SMALL_LIMITS: u8 = 8;
 /// The state has some keys.
 const POPULATED: u8 = 16;
 /// The clients that are no strangers have all permissions.
@@ -43,7 +43,7 @@ const LEARNER: u8 = 128;
 
 pub const RECURSOR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 53)), 53);
 /// The hash of the password `a`.
-const HASH: &str = "$2b$04$......................ab4uk7zdS0i/IlhKXBIf8klDpk4gLJu";
+const PASSWORD_HASH: &str = "$2b$04$......................ab4uk7zdS0i/IlhKXBIf8klDpk4gLJu";
 const WALL_MS: u64 = 1_800_000_000_000;
 
 thread_local! {
@@ -54,19 +54,19 @@ thread_local! {
 pub struct Server {
     pub node: Node,
     zk_config: Arc<zk::Config>,
-    board: Arc<zk::Board>,
+    stats: Arc<zk::ServerStats>,
 }
 
 impl Server {
     pub fn new(target: Target, options: Options) -> Server {
         PROBES.take();
-        let (zk_config, board) = (Arc::new(zk_config(options)), Arc::new(zk::Board::new(1)));
+        let (zk_config, stats) = (Arc::new(zk_config(options)), Arc::new(zk::ServerStats::new(1)));
         let keys = options.has(POPULATED).then_some((target.protocol(0), 20));
         let setup = Setup { is_quick: true, keys, ..Setup::default() };
-        let mut node = Node::with_edge(setup, |core, origin, passwords, lanes| {
+        let mut node = Node::with_edge(setup, |core, origin, passwords, channels| {
             let mut doors = Doors::default();
             match target {
-                Target::Zk => doors.zk = Some(zk_door(origin, &zk_config, &board)),
+                Target::Zk => doors.zk = Some(zk_door(origin, &zk_config, &stats)),
                 Target::Consul => {
                     doors.consul = Some(consul_door(options, core));
                     doors.consul_dns = Some(dns_door(options));
@@ -79,71 +79,77 @@ impl Server {
                     doors.etcd = Some(etcd_door(options, core, passwords));
                 }
             }
-            let account =
-                Arc::new(Account::new(if options.has(LOW_MEMORY) { 1 << 20 } else { MEMORY / 4 }, 1));
-            let (mut bounds, mut limits) =
-                (account.bounds(), Limits { connections: 256, ..Limits::default() });
-            if options.has(SMALL) {
-                (bounds.writes, bounds.reads, bounds.touches) = (8, 8, 2);
-                (limits.out_high_bytes, limits.stall) = (1024, Nanos::from_millis(5000));
+            let account = Arc::new(MemoryAccount::new(
+                if options.has(LOW_MEMORY) { 1 << 20 } else { MEMORY_BYTES / 4 },
+                1,
+            ));
+            let (mut bounds, mut limits) = (
+                account.edge_limits(),
+                ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() },
+            );
+            if options.has(SMALL_LIMITS) {
+                (bounds.writes, bounds.reads, bounds.keep_alives) = (8, 8, 2);
+                (limits.output_high_water_bytes, limits.stall_timeout) = (1024, Nanos::from_millis(5000));
             }
-            let mut edge = Edge::new(origin, bounds, limits, doors, lanes);
-            edge.charge_to(account, 0);
+            let mut edge = Edge::new(origin, bounds, limits, doors, channels);
+            edge.set_account(account, 0);
             edge
         });
-        if options.has(SMALL) {
-            node.core.apply.set_read_visits(4);
+        if options.has(SMALL_LIMITS) {
+            node.core.apply.set_read_budget(4);
         }
-        if matches!(target, Target::Native | Target::Etcd) && options.has(GUARDED) {
+        if matches!(target, Target::Native | Target::Etcd) && options.has(AUTH_ENABLED) {
             let role = if options.has(PRIVILEGED) { "root" } else { "a" }.into();
-            let acts = [
-                Act::UserPassword { name: USER.into(), hash: HASH.into() },
-                Act::UserGrant { name: USER.into(), role },
-                Act::Enable { secret: [7; 32] },
+            let auth_ops = [
+                AuthOp::UserChangePassword { name: USER.into(), hash: PASSWORD_HASH.into() },
+                AuthOp::UserGrant { name: USER.into(), role },
+                AuthOp::Enable { secret: [7; 32] },
             ];
-            node.commit(RealmId::Kv, &acts.map(|act| (ops::AUTH, act.encode())));
+            node.commit(RealmId::Kv, &auth_ops.map(|op| (ops::AUTH, op.encode())));
         }
         if options.has(LEARNER) {
             let change =
-                MemberChange::Add { node: NodeId(2), address: "192.0.2.2:7400".into(), votes: false };
-            node.lanes.to_order.send(EdgeIn::Change { tag: 0, change });
+                MemberChange::Add { node: NodeId(2), address: "192.0.2.2:7400".into(), is_voter: false };
+            node.channels.to_order.send(EdgeIn::MemberChange { tag: 0, change });
             node.play_all([]);
         }
         if target == Target::Consul {
-            let bytes = CATALOG.map(|(path, body)| consul_put(path, body)).concat();
-            let connect = Event::Connect { slot: 0, protocol: Protocol::Consul, is_stranger: false };
+            let bytes = CATALOG_REQUESTS.map(|(path, body)| consul_put(path, body)).concat();
+            let connect = Event::Connect { slot: 0, protocol: Protocol::Consul, is_anonymous: false };
             node.play_all([connect, Event::Bytes { slot: 0, bytes }]);
         }
-        Server { node, zk_config, board }
+        Server { node, zk_config, stats }
     }
 
     /// Renders one of ZooKeeper's admin pages.
-    pub fn show_page(&mut self, nth: u8) {
+    pub fn render_page(&mut self, index: u8) {
         let (apply, now) = (&self.node.core.apply, self.node.ports.now);
-        self.board.see(&Seen { now, standing: apply.standing(), machine: apply.machine() });
-        let (name, ..) = zk::pages::COMMANDS[usize::from(nth) % zk::pages::COMMANDS.len()];
-        if zk::pages::needs_lists(name) {
-            self.board.lists.ask();
+        self.stats.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
+        let (name, ..) = zk::pages::COMMANDS[usize::from(index) % zk::pages::COMMANDS.len()];
+        if zk::pages::needs_listings(name) {
+            self.stats.listings.request();
             self.wake();
         }
-        zk::pages::page(name, &self.board, &self.zk_config, now.as_millis());
+        zk::pages::render(name, &self.stats, &self.zk_config, now.as_millis());
     }
 
     /// Plays the remote host of the oldest probe. `mode` selects the size of the response's parts, and the way it ends.
     pub fn respond_to_probe(&mut self, mode: u8, response: &[u8]) {
         let Some(mut probe) = PROBES.with_borrow_mut(VecDeque::pop_front) else { return };
-        let (mut event, mut parts) = (probe::Event::Begins, response.chunks(4096 >> (mode / 4 % 12)));
+        let (mut event, mut parts) = (probe::Event::Started, response.chunks(4096 >> (mode / 4 % 12)));
         for _ in 0..response.len() + 100 {
-            event = match (probe.talk.go_on(event), mode % 4) {
+            event = match (probe.protocol.on_event(event), mode % 4) {
                 (Step::Done(status, output), _) => {
-                    (probe.done)(status, output);
+                    (probe.on_done)(status, output);
                     break;
                 }
-                (_, 3) => probe::Event::Failed { why: "refused".into(), answers: response.is_empty() },
+                (_, 3) => {
+                    probe::Event::Failed { reason: "refused".into(), is_reachable: response.is_empty() }
+                }
                 (Step::Connect(_), _) => probe::Event::Connected,
-                (Step::Run(_), code) => probe::Event::Exited(Some(code.into()), response),
-                (_, 2) => parts.next().map_or(probe::Event::Silence, probe::Event::Heard),
-                _ => parts.next().map_or(probe::Event::Ended, probe::Event::Heard),
+                (Step::Exec(_), code) => probe::Event::Exited(Some(code.into()), response),
+                (_, 2) => parts.next().map_or(probe::Event::TimedOut, probe::Event::Received),
+                _ => parts.next().map_or(probe::Event::Closed, probe::Event::Received),
             };
         }
         self.wake();
@@ -156,35 +162,36 @@ impl Server {
 }
 
 fn zk_config(options: Options) -> zk::Config {
-    let mut config = zk::Config { words: vec!["*".into()], reconfig: true, ..zk::Config::default() };
+    let mut config = zk::Config { allowed_words: vec!["*".into()], reconfig: true, ..zk::Config::default() };
     if options.has(PRIVILEGED) {
         config.super_digest = String::from_utf8(zk::auth::digest(format!("{USER}:{TOKEN}").as_bytes())).ok();
         config.sasl_super = Some(USER.into());
-        config.announced = Some("127.0.0.1:2181".into());
+        config.advertised_address = Some("127.0.0.1:2181".into());
     }
-    if options.has(GUARDED) {
-        config.demanded = vec![Scheme::Digest, Scheme::Sasl];
+    if options.has(AUTH_ENABLED) {
+        config.required_schemes = vec![Scheme::Digest, Scheme::Sasl];
     }
     if options.has(ALTERNATIVE) {
-        config.locals = if options.has(STRICT) { zk::Locals::On } else { zk::Locals::Upgrade };
+        config.local_sessions =
+            if options.has(STRICT) { zk::LocalSessionMode::On } else { zk::LocalSessionMode::Upgrade };
     }
     if options.has(STRICT) {
         config.settings = Some(Settings { ttl_nodes: false, enforce_quota: true });
-        (config.words, config.per_address_max, config.reconfig, config.keeper) =
+        (config.allowed_words, config.per_address_max, config.reconfig, config.keeper) =
             (Vec::new(), 2, false, false);
     }
     config
 }
 
-fn zk_door(origin: Origin, config: &Arc<zk::Config>, board: &Arc<zk::Board>) -> zk::Zk {
-    let mut door = zk::Zk::new(origin, config.clone(), board.clone());
-    door.admit(Some(zk::sasl::Users::new([(USER.into(), "a".into())].into(), || 0).into()));
+fn zk_door(origin: Origin, config: &Arc<zk::Config>, stats: &Arc<zk::ServerStats>) -> zk::Zk {
+    let mut door = zk::Zk::new(origin, config.clone(), stats.clone());
+    door.set_sasl_users(Some(zk::sasl::Users::new([(USER.into(), "a".into())].into(), || 0).into()));
     door
 }
 
-fn etcd_door(options: Options, core: &Core, passwords: Arc<etcd::Passwords>) -> etcd::Etcd {
+fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordWorker>) -> etcd::Etcd {
     let mut config =
-        etcd::Config { has_v2: true, progress: Nanos::from_millis(5000), ..etcd::Config::default() };
+        etcd::Config { has_v2: true, progress_interval: Nanos::from_millis(5000), ..etcd::Config::default() };
     if options.has(ALTERNATIVE) {
         let tokens = etcd::TokenOptions::parse("jwt,sign-method=HS256,priv-key=key")
             .ok()
@@ -192,31 +199,31 @@ fn etcd_door(options: Options, core: &Core, passwords: Arc<etcd::Passwords>) -> 
             .expect("valid options");
         config.jwt =
             Some(etcd::Jwt::new(&tokens, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
-        (config.tokens, config.url) = (Some(tokens), Some("http://127.0.0.1:2379".into()));
+        (config.jwt_options, config.client_urls) = (Some(tokens), Some("http://127.0.0.1:2379".into()));
     }
     if options.has(STRICT) {
         (config.streams_max, config.per_address_max, config.is_reconfig_strict) = (4, 2, true);
-        (config.origins, config.hosts) = (vec!["a".into()], vec!["localhost".into()]);
+        (config.cors_origins, config.allowed_hosts) = (vec!["a".into()], vec!["localhost".into()]);
         config.set_token_ttl(Nanos::from_millis(5000));
     }
-    let counted = config.counted.get_or_init(|| counted(core)).clone();
+    let metrics = config.node_metrics.get_or_init(|| node_metrics(core)).clone();
     let door = etcd::Etcd::new(0, config.into(), Arc::default(), passwords.clone());
-    let counts = [door.counts()];
-    passwords.show(Box::new(move |text, scrape| {
+    let counts = [door.metrics()];
+    passwords.set_metrics_callback(Box::new(move |text, scrape| {
         etcd::metrics::write(text, &counts);
-        etcd::metrics::write_node(text, &counted, scrape);
+        etcd::metrics::write_node(text, &metrics, scrape);
     }));
     door
 }
 
-fn counted(core: &Core) -> Arc<Counted> {
+fn node_metrics(core: &CoreStages) -> Arc<NodeMetrics> {
     let [_, (_, disk), (_, apply)] = core.order.latencies();
-    Arc::new(Counted {
+    Arc::new(NodeMetrics {
         process: |_| (),
-        disk,
-        apply,
-        trips: core.peers.trips.took(),
-        traffic: core.peers.trips.traffic.clone(),
+        disk_latency: disk,
+        apply_latency: apply,
+        round_trips: core.peers.stats.round_trips(),
+        traffic: core.peers.stats.traffic.clone(),
         checkpoints: core.order.volume().checkpoint_times.clone(),
         cluster: CLUSTER,
         totals: Box::new(Default::default),
@@ -224,36 +231,36 @@ fn counted(core: &Core) -> Arc<Counted> {
 }
 
 fn start_probe(probe: Probe) {
-    PROBES.with_borrow_mut(|all| all.push_back(probe));
+    PROBES.with_borrow_mut(|probes| probes.push_back(probe));
 }
 
 fn datacenters() -> Datacenters {
-    let mut all =
+    let mut datacenters =
         Datacenters::new(None, &["dc2=192.0.2.2".into(), "dc2=192.0.2.3".into()]).expect("valid addresses");
-    all.probe = Some(start_probe);
-    all
+    datacenters.probe = Some(start_probe);
+    datacenters
 }
 
-fn consul_door(options: Options, core: &Core) -> consul::Consul {
+fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
     let read = |_: &_| Err("there are no files".into());
     let mut config = consul::Config {
-        world: Some(consul::World {
+        hooks: Some(consul::ProcessHooks {
             stop: || (),
             reload: || (),
             probe: start_probe,
             wall_ms: || WALL_MS,
-            read,
+            read_file: read,
         }),
         datacenters: datacenters(),
-        metrics: Arc::new(counted(core).into()),
-        scripts: options.has(PRIVILEGED),
-        hosts_are_one: options.has(STRICT),
+        metrics: Arc::new(node_metrics(core).into()),
+        enable_scripts: options.has(PRIVILEGED),
+        single_host_node: options.has(STRICT),
         per_address_max: if options.has(STRICT) { 2 } else { 0 },
         ..consul::Config::default()
     };
     config.secrets.admin.set(TOKEN);
-    if options.has(GUARDED) {
-        config.guard =
+    if options.has(AUTH_ENABLED) {
+        config.acl_mode =
             if options.has(ALTERNATIVE) { "allow" } else { "deny" }.parse().expect("a valid policy");
         config.secrets.management = TOKEN.into();
     }
@@ -267,9 +274,11 @@ fn dns_door(options: Options) -> consul_dns::Dns {
         recursors: if is_strict { Vec::new() } else { vec![RECURSOR; 2] },
         service_ttls: vec![("a*".into(), 5)],
         only_passing: is_strict,
-        sets_truncated: is_strict,
-        rate: if is_strict { 2 } else { 0 },
-        by: options.has(GUARDED).then_some(By { token: ANONYMOUS, is_open: options.has(ALTERNATIVE) }),
+        enable_truncate: is_strict,
+        rate_limit: if is_strict { 2 } else { 0 },
+        caller: options
+            .has(AUTH_ENABLED)
+            .then_some(Caller { token: ANONYMOUS, default_allow: options.has(ALTERNATIVE) }),
         ..consul_dns::Config::default()
     };
     consul_dns::Dns::new(config.into(), 7, || WALL_MS)

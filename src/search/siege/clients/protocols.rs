@@ -4,12 +4,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use quorate_doors::zk::wire::{framed, xid};
+use quorate_doors::zk::wire::{write_frame, xid};
 use quorate_realms::tree::jute::{Reader, Write as _};
 use quorate_realms::tree::ops::{code, op};
 use quorate_tls::Socket;
-use quorate_wire::client::{Grpc, Heard};
-use quorate_wire::protobuf::{put_bytes, within};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::protobuf::{bytes_field, put_bytes};
 use quorate_wire::response::take_response;
 
 use super::{Protocol, Target};
@@ -24,7 +24,7 @@ pub struct Connection {
     protocol: Protocol,
     socket: Socket,
     secret: String,
-    grpc: Grpc,
+    grpc: GrpcClient,
 }
 
 impl Connection {
@@ -34,7 +34,7 @@ impl Connection {
         stream.set_read_timeout(Some(TIMEOUT))?;
         let socket = Socket::new(stream, &address.ip().to_string(), target.tls.as_ref())?;
         let (protocol, secret) = (target.protocol, target.account.secret.clone());
-        let mut connection = Connection { protocol, socket, secret, grpc: Grpc::default() };
+        let mut connection = Connection { protocol, socket, secret, grpc: GrpcClient::default() };
         connection.log_in(&target.account.name, &target.account.secret)?;
         Ok(connection)
     }
@@ -43,7 +43,7 @@ impl Connection {
         match self.protocol {
             Protocol::Etcd => {
                 self.socket.write_all(&self.grpc.connect())?;
-                self.grpc.token = within(&self.etcd("Auth/Authenticate", [name, secret])?, 2).to_vec();
+                self.grpc.token = bytes_field(&self.etcd("Auth/Authenticate", [name, secret])?, 2).to_vec();
             }
             Protocol::Consul => {}
             Protocol::Zk => {
@@ -87,10 +87,10 @@ impl Connection {
         if is_written { Ok(()) } else { Err("the server did not write the key".into()) }
     }
 
-    /// Returns no bytes for a missing key.
+    /// Reads a key linearizably. Returns an empty vector if the key is missing.
     pub fn get(&mut self, key: &str) -> Result<Vec<u8>, Failure> {
         match self.protocol {
-            Protocol::Etcd => Ok(within(within(&self.etcd("KV/Range", [key, ""])?, 2), 5).to_vec()),
+            Protocol::Etcd => Ok(bytes_field(bytes_field(&self.etcd("KV/Range", [key, ""])?, 2), 5).to_vec()),
             Protocol::Consul => self.consul("GET", &format!("{key}?raw&consistent"), ""),
             Protocol::Zk => {
                 self.zk(op::SYNC, key, |_| {})?;
@@ -110,7 +110,7 @@ impl Connection {
         }
     }
 
-    /// Calls a method with the first two fields of its request.
+    /// Calls a gRPC method with a request that has `fields` as fields 1 and 2.
     fn etcd(&mut self, method: &str, fields: [&str; 2]) -> Result<Vec<u8>, Failure> {
         let (mut request, mut response, mut out) = (Vec::new(), Vec::new(), Vec::new());
         (1..).zip(fields).for_each(|(number, field)| put_bytes(&mut request, number, field.as_bytes()));
@@ -118,14 +118,16 @@ impl Connection {
         self.socket.write_all(&out)?;
         loop {
             let (bytes, mut out) = (self.receive()?, Vec::new());
-            let events = self.grpc.hear(&bytes, &mut out)?;
+            let events = self.grpc.receive(&bytes, &mut out)?;
             self.socket.write_all(&out)?;
             for event in events {
                 match event {
-                    Heard::Ready => {}
-                    Heard::Message(_, message) => response = message,
-                    Heard::Ended(_, 0, _) => return Ok(response),
-                    Heard::Ended(_, code, text) => return Err(format!("gRPC status {code}: {text}").into()),
+                    GrpcEvent::Ready => {}
+                    GrpcEvent::Message(_, message) => response = message,
+                    GrpcEvent::Ended(_, 0, _) => return Ok(response),
+                    GrpcEvent::Ended(_, code, text) => {
+                        return Err(format!("gRPC status {code}: {text}").into());
+                    }
                 }
             }
         }
@@ -133,12 +135,13 @@ impl Connection {
 
     fn consul(&mut self, method: &str, target: &str, body: &str) -> Result<Vec<u8>, Failure> {
         let token = format!("X-Consul-Token: {}\r\n", self.secret);
-        let request = quorate_calls::responses::request(method, &format!("/v1/kv/{target}"), &token, body);
+        let request =
+            quorate_calls::responses::format_request(method, &format!("/v1/kv/{target}"), &token, body);
         self.socket.write_all(request.as_bytes())?;
         let mut input = Vec::new();
         loop {
             input.extend(self.receive()?);
-            if let Some(response) = take_response(&mut &input[..], RESPONSE_MAX).map_err(|why| why.0)? {
+            if let Some(response) = take_response(&mut &input[..], RESPONSE_MAX).map_err(|error| error.0)? {
                 return match response.status {
                     200 | 404 => Ok(response.body.into_owned()),
                     status => Err(format!("HTTP status {status}: {}", response.body.escape_ascii()).into()),
@@ -152,13 +155,13 @@ impl Connection {
         &mut self,
         op: i32,
         key: &str,
-        rest: impl FnOnce(&mut Vec<u8>),
+        write_rest: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Option<Vec<u8>>, Failure> {
         let frame = self.zk_frame(|out| {
             out.put_i32(1); // Only one request is pending, so the xid can repeat.
             out.put_i32(op);
             out.put_bytes(format!("/{key}").as_bytes());
-            rest(out);
+            write_rest(out);
         })?;
         let mut reader = Reader::new(&frame);
         let (_xid, _zxid, error) = (reader.i32()?, reader.i64()?, reader.i32()?);
@@ -171,7 +174,7 @@ impl Connection {
 
     fn zk_frame(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Failure> {
         let (mut frame, mut length) = (Vec::new(), [0; 4]);
-        framed(&mut frame, write);
+        write_frame(&mut frame, write);
         self.socket.write_all(&frame)?;
         self.socket.read_exact(&mut length)?;
         frame.resize(RESPONSE_MAX.min(u32::from_be_bytes(length) as usize), 0);

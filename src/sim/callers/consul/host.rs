@@ -4,14 +4,14 @@
 use quorate_base::{Nanos, Rng};
 use serde_json::json;
 
-use super::super::caller::Common;
-use super::super::judge::Verdict;
-use super::super::{Line, Talks};
-use super::roll::{Life, probed_id};
-use super::wire::{request, take};
-use crate::net::{address, caller};
+use super::super::native::SharedState;
+use super::super::oracle::Verdict;
+use super::super::{ClientConn, ProtocolClient};
+use super::oracle::{TtlState, tcp_check_id};
+use super::wire::{encode_request, parse_response};
+use crate::net::{address, caller_id};
 
-const SERVICES: usize = 3;
+const SERVICES_MAX: usize = 3;
 
 #[derive(Clone)]
 struct Service {
@@ -21,205 +21,212 @@ struct Service {
     /// The output of the service's TTL check.
     note: u64,
     /// When the check is refreshed next.
-    next: Nanos,
+    next_refresh: Nanos,
 }
 
-enum Asked {
+enum PendingRequest {
     Register(Service),
     /// The flag is set if the refresh goes through the log. Otherwise it is only a heartbeat to the leader.
     Refresh(String, bool),
     Deregister,
 }
 
-pub struct Host {
-    line: Line,
-    inbox: Vec<u8>,
-    asked: Option<Asked>,
-    asked_at: Nanos,
+pub struct ServiceHost {
+    conn: ClientConn,
+    input: Vec<u8>,
+    pending: Option<PendingRequest>,
+    sent_at: Nanos,
     services: Vec<Service>,
     /// Services whose registration has an unknown outcome.
-    lost: Vec<Service>,
+    unconfirmed: Vec<Service>,
     /// The host's node exists in the catalog.
-    is_known: bool,
+    is_registered: bool,
 }
 
 /// The id of a service's TTL check.
-fn awaited_id(service: &str) -> String {
+fn ttl_check_id(service: &str) -> String {
     format!("life-{service}")
 }
 
-impl Host {
-    pub fn new(at: usize, rng: Rng) -> Host {
-        Host {
-            line: Line::new(at, rng),
-            inbox: Vec::new(),
-            asked: None,
-            asked_at: Nanos(0),
+impl ServiceHost {
+    pub fn new(client_id: usize, rng: Rng) -> ServiceHost {
+        ServiceHost {
+            conn: ClientConn::new(client_id, rng),
+            input: Vec::new(),
+            pending: None,
+            sent_at: Nanos(0),
             services: Vec::new(),
-            lost: Vec::new(),
-            is_known: false,
+            unconfirmed: Vec::new(),
+            is_registered: false,
         }
     }
 
     /// The node name that servers give this host, and its address.
     fn node(&self) -> (String, String) {
-        let address = address(caller(self.line.at)).ip().to_string();
+        let address = address(caller_id(self.conn.client_id)).ip().to_string();
         (format!("ip-{}", address.replace('.', "-")), address)
     }
 
-    fn register(&mut self, now: Nanos, common: &mut Common) -> (Asked, Vec<u8>) {
-        let number = common.fresh();
-        let name = *self.line.rng.pick(&["a", "b"]);
+    fn register(&mut self, now: Nanos, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
+        let number = shared.next_id();
+        let name = *self.conn.rng.pick(&["a", "b"]);
         let service = Service {
             id: format!("{name}-{number}"),
             port: 10_000 + (number % 50_000) as u16,
-            ttl: Nanos::from_millis(self.line.rng.between(250, 2_000)),
+            ttl: Nanos::from_millis(self.conn.rng.between(250, 2_000)),
             note: 0,
-            next: now,
+            next_refresh: now,
         };
         let Service { id, port, ttl, .. } = &service;
-        let probed = probed_id(*port);
-        if self.is_known && self.line.rng.chance(0.3) {
+        let tcp_check = tcp_check_id(*port);
+        if self.is_registered && self.conn.rng.chance(0.3) {
             let (node, address) = self.node();
             let body = json!({
                 "Node": node, "Address": address,
                 "Service": { "ID": id, "Service": name, "Port": port },
                 "Check": {
-                    "CheckID": probed, "Name": "port", "ServiceID": id, "Status": "passing",
+                    "CheckID": tcp_check, "Name": "port", "ServiceID": id, "Status": "passing",
                     "Definition": { "TCP": format!("{address}:{port}"), "Interval": "1s" }
                 }
             });
-            let service = Service { ttl: Nanos(0), next: Nanos::MAX, ..service };
-            return (Asked::Register(service), request("PUT", "catalog/register", &body.to_string()));
+            let service = Service { ttl: Nanos(0), next_refresh: Nanos::MAX, ..service };
+            return (
+                PendingRequest::Register(service),
+                encode_request("PUT", "catalog/register", &body.to_string()),
+            );
         }
-        common.consul.roll.checks.insert(awaited_id(id), Life::new(*ttl, now));
+        shared.consul.catalog_oracle.checks.insert(ttl_check_id(id), TtlState::new(*ttl, now));
         let body = json!({
             "ID": id, "Name": name, "Port": port,
             "Checks": [
-                { "CheckID": awaited_id(id), "TTL": format!("{}ms", ttl.as_millis()), "Status": "passing" },
-                { "CheckID": probed, "TCP": format!("localhost:{port}"), "Interval": "1s", "Status": "passing" }
+                { "CheckID": ttl_check_id(id), "TTL": format!("{}ms", ttl.as_millis()), "Status": "passing" },
+                { "CheckID": tcp_check, "TCP": format!("localhost:{port}"), "Interval": "1s", "Status": "passing" }
             ]
         });
-        (Asked::Register(service), request("PUT", "agent/service/register", &body.to_string()))
+        (
+            PendingRequest::Register(service),
+            encode_request("PUT", "agent/service/register", &body.to_string()),
+        )
     }
 
     /// Refreshes a TTL check, if one is due.
-    fn refresh(&mut self, now: Nanos, common: &mut Common) -> Option<(Asked, Vec<u8>)> {
-        let rng = &mut self.line.rng;
-        let service = self.services.iter_mut().find(|service| service.next <= now)?;
-        let life = common.consul.roll.checks.get_mut(&awaited_id(&service.id))?;
+    fn refresh(&mut self, now: Nanos, shared: &mut SharedState) -> Option<(PendingRequest, Vec<u8>)> {
+        let rng = &mut self.conn.rng;
+        let service = self.services.iter_mut().find(|service| service.next_refresh <= now)?;
+        let ttl_state = shared.consul.catalog_oracle.checks.get_mut(&ttl_check_id(&service.id))?;
         // Sometimes let the TTL expire.
-        let span = if rng.chance(0.1) { service.ttl.0 * 2 } else { service.ttl.0 / 4 };
-        service.next = now.plus(Nanos(span));
-        let writes = !life.is_safe(now) || rng.chance(0.2);
-        if writes {
+        let delay = if rng.chance(0.1) { service.ttl.0 * 2 } else { service.ttl.0 / 4 };
+        service.next_refresh = now.plus(Nanos(delay));
+        let is_logged = !ttl_state.must_be_alive(now) || rng.chance(0.2);
+        if is_logged {
             service.note += 1;
         }
-        life.speaks(now);
-        let path = format!("agent/check/pass/{}?note={}", awaited_id(&service.id), service.note);
-        Some((Asked::Refresh(service.id.clone(), writes), request("PUT", &path, "")))
+        ttl_state.on_renewal_sent(now);
+        let path = format!("agent/check/pass/{}?note={}", ttl_check_id(&service.id), service.note);
+        Some((PendingRequest::Refresh(service.id.clone(), is_logged), encode_request("PUT", &path, "")))
     }
 
-    fn deregister(&mut self) -> (Asked, Vec<u8>) {
-        let at = self.line.rng.below((self.lost.len() + self.services.len()) as u64) as usize;
-        let service = if at < self.lost.len() {
-            self.lost.swap_remove(at)
+    fn deregister(&mut self) -> (PendingRequest, Vec<u8>) {
+        let index = self.conn.rng.below((self.unconfirmed.len() + self.services.len()) as u64) as usize;
+        let service = if index < self.unconfirmed.len() {
+            self.unconfirmed.swap_remove(index)
         } else {
-            self.services.swap_remove(at - self.lost.len())
+            self.services.swap_remove(index - self.unconfirmed.len())
         };
-        if self.line.rng.chance(0.5) {
+        if self.conn.rng.chance(0.5) {
             let path = format!("agent/service/deregister/{}", service.id);
-            return (Asked::Deregister, request("PUT", &path, ""));
+            return (PendingRequest::Deregister, encode_request("PUT", &path, ""));
         }
         let body = json!({ "Node": self.node().0, "ServiceID": service.id });
-        (Asked::Deregister, request("PUT", "catalog/deregister", &body.to_string()))
+        (PendingRequest::Deregister, encode_request("PUT", "catalog/deregister", &body.to_string()))
     }
 
     /// Closes or reopens the port of a random service.
-    fn turn_port(&mut self, now: Nanos, common: &mut Common) {
-        let roll = &mut common.consul.roll;
-        let all: Vec<u16> = self.services.iter().map(|service| service.port).collect();
-        if !all.is_empty() {
-            let port = *self.line.rng.pick(&all);
-            if !roll.shut.remove(&port) {
-                roll.shut.insert(port);
+    fn toggle_port(&mut self, now: Nanos, shared: &mut SharedState) {
+        let catalog_oracle = &mut shared.consul.catalog_oracle;
+        let ports: Vec<u16> = self.services.iter().map(|service| service.port).collect();
+        if !ports.is_empty() {
+            let port = *self.conn.rng.pick(&ports);
+            if !catalog_oracle.closed_ports.remove(&port) {
+                catalog_oracle.closed_ports.insert(port);
             }
-            roll.turned.insert(port, now);
+            catalog_oracle.toggled_at.insert(port, now);
         }
     }
 }
 
-impl Talks for Host {
-    fn line(&mut self) -> &mut Line {
-        &mut self.line
+impl ProtocolClient for ServiceHost {
+    fn conn(&mut self) -> &mut ClientConn {
+        &mut self.conn
     }
 
-    fn waits(&self) -> bool {
-        self.asked.is_some()
+    fn is_waiting(&self) -> bool {
+        self.pending.is_some()
     }
 
-    fn connect(&mut self, now: Nanos, _: &mut Common) -> Vec<u8> {
-        (self.line.open, self.line.is_off, self.line.waits_since) = (true, false, now);
+    fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
+        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (true, false, now);
         Vec::new()
     }
 
-    fn disconnected(&mut self, _: &mut Common) {
-        (self.line.open, self.line.is_off) = (false, true);
-        self.inbox.clear();
-        if let Some(Asked::Register(service)) = self.asked.take() {
-            self.lost.push(service);
+    fn on_disconnect(&mut self, _: &mut SharedState) {
+        (self.conn.is_ready, self.conn.should_close) = (false, true);
+        self.input.clear();
+        if let Some(PendingRequest::Register(service)) = self.pending.take() {
+            self.unconfirmed.push(service);
         }
     }
 
-    fn talk(&mut self, now: Nanos, common: &mut Common, _: bool) -> Vec<u8> {
-        if self.line.rng.chance(0.002) {
-            self.turn_port(now, common);
+    fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, _: bool) -> Vec<u8> {
+        if self.conn.rng.chance(0.002) {
+            self.toggle_port(now, shared);
         }
-        if self.asked.is_some() || common.consul.roll.is_silent {
+        if self.pending.is_some() || shared.consul.catalog_oracle.is_quiescing {
             return Vec::new();
         }
-        let (asked, bytes) = match self.refresh(now, common) {
+        let (pending, bytes) = match self.refresh(now, shared) {
             Some(refresh) => refresh,
-            None if self.services.len() < SERVICES && self.line.rng.chance(0.03) => {
-                self.register(now, common)
+            None if self.services.len() < SERVICES_MAX && self.conn.rng.chance(0.03) => {
+                self.register(now, shared)
             }
-            None if self.services.len() + self.lost.len() > 1 && self.line.rng.chance(0.003) => {
+            None if self.services.len() + self.unconfirmed.len() > 1 && self.conn.rng.chance(0.003) => {
                 self.deregister()
             }
             None => return Vec::new(),
         };
-        (self.asked, self.asked_at, self.line.waits_since) = (Some(asked), now, now);
+        (self.pending, self.sent_at, self.conn.waiting_since) = (Some(pending), now, now);
         bytes
     }
 
-    fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>> {
-        self.inbox.extend_from_slice(bytes);
-        while let Some(response) = take(&mut self.inbox)? {
-            self.line.waits_since = now;
-            let asked = self.asked.take().ok_or("a response without a request")?;
-            common.tally.consul_replies += 1;
-            match (asked, response.status) {
-                (Asked::Register(service), 200) => {
-                    self.is_known = true;
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
+        self.input.extend_from_slice(bytes);
+        while let Some(response) = parse_response(&mut self.input)? {
+            self.conn.waiting_since = now;
+            let pending = self.pending.take().ok_or("a response without a request")?;
+            shared.stats.consul_replies += 1;
+            match (pending, response.status) {
+                (PendingRequest::Register(service), 200) => {
+                    self.is_registered = true;
                     self.services.push(service);
                 }
-                (Asked::Register(_), _) if response.is_undone() => {}
-                (Asked::Register(service), 500) => self.lost.push(service),
-                (Asked::Refresh(id, writes), 200) => {
-                    if let Some(life) = common.consul.roll.checks.get_mut(&awaited_id(&id)) {
-                        life.is_heard(self.asked_at, now, writes);
+                (PendingRequest::Register(_), _) if response.is_definite_failure() => {}
+                (PendingRequest::Register(service), 500) => self.unconfirmed.push(service),
+                (PendingRequest::Refresh(id, is_logged), 200) => {
+                    if let Some(ttl_state) = shared.consul.catalog_oracle.checks.get_mut(&ttl_check_id(&id)) {
+                        ttl_state.on_renewal_acked(self.sent_at, now, is_logged);
                     }
                 }
-                // A service from `lost` may never have been registered.
-                (Asked::Deregister, 200 | 404) | (Asked::Refresh(..) | Asked::Deregister, 500) => {}
-                (Asked::Refresh(id, _), 404) => {
+                // A service from `unconfirmed` may never have been registered.
+                (PendingRequest::Deregister, 200 | 404)
+                | (PendingRequest::Refresh(..) | PendingRequest::Deregister, 500) => {}
+                (PendingRequest::Refresh(id, _), 404) => {
                     return Err(format!("5: service {id} was registered, and is gone ({})", response.text()));
                 }
                 (_, status) => {
                     let text = response.text();
                     return Err(format!(
                         "12: host {} is answered with status {status}: {text}",
-                        self.line.at
+                        self.conn.client_id
                     ));
                 }
             }
@@ -227,7 +234,7 @@ impl Talks for Host {
         Ok(Vec::new())
     }
 
-    fn lacks(&self, _: &Common) -> Option<String> {
+    fn missed_event(&self, _: &SharedState) -> Option<String> {
         None
     }
 }

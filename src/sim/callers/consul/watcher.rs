@@ -1,132 +1,145 @@
 //! A client that runs blocking queries in a loop, like `consul watch` and Prometheus. Each query passes the index of the previous
 //! response.
 
-use quorate_base::sum::hash128;
+use quorate_base::checksum::hash128;
 use quorate_base::{Nanos, Rng};
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::topics::Topic;
 
-use super::super::caller::Common;
-use super::super::judge::Verdict;
-use super::super::{Line, Talks};
-use super::wire::{request, take};
+use super::super::native::SharedState;
+use super::super::oracle::Verdict;
+use super::super::{ClientConn, ProtocolClient};
+use super::wire::{encode_request, parse_response};
 
 /// Returns the index at which a query's result last changed, or `None` if its service does not exist.
-type Changed = fn(&State) -> Option<u64>;
+type ChangeIndexFn = fn(&State) -> Option<u64>;
 
 /// The queries that watchers choose from.
-pub const QUESTIONS: [(&str, Changed); 6] = [
-    ("health/service/a", |state| health_of("a", state)),
-    ("health/service/b", |state| health_of("b", state)),
-    ("catalog/services", |state| Some(state.changed(Topic::Services))),
-    ("catalog/nodes", |state| Some(state.changed(Topic::Nodes))),
-    ("health/state/any", |state| Some(state.changed(Topic::Checks))),
-    ("session/list", |state| Some(state.changed(Topic::Sessions))),
+pub const QUERIES: [(&str, ChangeIndexFn); 6] = [
+    ("health/service/a", |state| health_index("a", state)),
+    ("health/service/b", |state| health_index("b", state)),
+    ("catalog/services", |state| Some(state.topic_index(Topic::Services))),
+    ("catalog/nodes", |state| Some(state.topic_index(Topic::Nodes))),
+    ("health/state/any", |state| Some(state.topic_index(Topic::Checks))),
+    ("session/list", |state| Some(state.topic_index(Topic::Sessions))),
 ];
 
-fn health_of(service: &str, state: &State) -> Option<u64> {
-    state.instances(service).next().map(|_| state.health_changed(service))
+fn health_index(service: &str, state: &State) -> Option<u64> {
+    state.instances(service).next().map(|_| state.health_index(service))
 }
 
 /// Longer than any run, so that only a change can end a query.
 const WAIT: &str = "10m";
 
-struct Asked {
+struct PendingQuery {
     /// The highest index that any client had seen when the query was sent.
-    floor: u64,
-    at: Nanos,
+    min_index: u64,
+    sent_at: Nanos,
 }
 
 pub struct Watcher {
-    line: Line,
-    inbox: Vec<u8>,
-    asked: Option<Asked>,
-    question: usize,
+    conn: ClientConn,
+    input: Vec<u8>,
+    pending: Option<PendingQuery>,
+    query_id: usize,
     /// The index of the last response, or 0.
-    seen: u64,
-    connected: Nanos,
+    seen_index: u64,
+    connected_at: Nanos,
     /// The query was sent after all faults had ended, so the client waits without a timeout.
-    trusts: bool,
+    skips_timeout: bool,
 }
 
 impl Watcher {
-    pub fn new(at: usize, rng: Rng) -> Watcher {
-        let (line, question) = (Line::new(at, rng), at % QUESTIONS.len());
+    pub fn new(client_id: usize, rng: Rng) -> Watcher {
+        let (conn, query_id) = (ClientConn::new(client_id, rng), client_id % QUERIES.len());
         Watcher {
-            line,
-            inbox: Vec::new(),
-            asked: None,
-            question,
-            seen: 0,
-            connected: Nanos(0),
-            trusts: false,
+            conn,
+            input: Vec::new(),
+            pending: None,
+            query_id,
+            seen_index: 0,
+            connected_at: Nanos(0),
+            skips_timeout: false,
         }
     }
 }
 
-impl Talks for Watcher {
-    fn line(&mut self) -> &mut Line {
-        &mut self.line
+impl ProtocolClient for Watcher {
+    fn conn(&mut self) -> &mut ClientConn {
+        &mut self.conn
     }
 
-    fn waits(&self) -> bool {
-        self.asked.is_some() && !self.trusts
+    fn is_waiting(&self) -> bool {
+        self.pending.is_some() && !self.skips_timeout
     }
 
-    fn connect(&mut self, now: Nanos, _: &mut Common) -> Vec<u8> {
-        (self.line.open, self.line.is_off, self.line.waits_since, self.connected) = (true, false, now, now);
+    fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
+        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since, self.connected_at) =
+            (true, false, now, now);
         Vec::new()
     }
 
-    fn disconnected(&mut self, common: &mut Common) {
-        (self.line.open, self.line.is_off, self.trusts) = (false, true, false);
-        self.inbox.clear();
-        self.asked = None;
-        common.consul.roll.parked.remove(&self.line.at);
+    fn on_disconnect(&mut self, shared: &mut SharedState) {
+        (self.conn.is_ready, self.conn.should_close, self.skips_timeout) = (false, true, false);
+        self.input.clear();
+        self.pending = None;
+        shared.consul.catalog_oracle.blocked.remove(&self.conn.client_id);
     }
 
-    fn talk(&mut self, now: Nanos, common: &mut Common, _: bool) -> Vec<u8> {
-        let roll = &mut common.consul.roll;
-        let is_whole = self.connected > roll.power_lost;
-        if let Some(asked) = &self.asked {
-            self.trusts = is_whole && roll.calm.is_some_and(|calm| asked.at > calm);
+    fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, _: bool) -> Vec<u8> {
+        let catalog_oracle = &mut shared.consul.catalog_oracle;
+        let is_conn_reliable = self.connected_at > catalog_oracle.power_lost_at;
+        if let Some(pending) = &self.pending {
+            self.skips_timeout = is_conn_reliable
+                && catalog_oracle.stable_since.is_some_and(|stable_since| pending.sent_at > stable_since);
             return Vec::new();
         }
-        if self.line.rng.chance(0.02) && !roll.is_silent {
-            (self.question, self.seen) = (self.line.rng.below(QUESTIONS.len() as u64) as usize, 0);
+        if self.conn.rng.chance(0.02) && !catalog_oracle.is_quiescing {
+            (self.query_id, self.seen_index) = (self.conn.rng.below(QUERIES.len() as u64) as usize, 0);
         }
         // Sometimes read the current result without blocking.
-        let looks = !roll.is_silent && self.line.rng.chance(0.3);
-        let (floor, index) = (roll.floor(self.question), if looks { 0 } else { self.seen });
-        (self.asked, self.line.waits_since) = (Some(Asked { floor, at: now }), now);
-        roll.park(self.line.at, self.question, index, if is_whole { now } else { Nanos(0) });
-        let path = QUESTIONS[self.question].0;
-        request("GET", &format!("{path}?index={index}&wait={WAIT}"), "")
+        let is_nonblocking = !catalog_oracle.is_quiescing && self.conn.rng.chance(0.3);
+        let (min_index, index) =
+            (catalog_oracle.min_index(self.query_id), if is_nonblocking { 0 } else { self.seen_index });
+        (self.pending, self.conn.waiting_since) = (Some(PendingQuery { min_index, sent_at: now }), now);
+        catalog_oracle.record_blocked(
+            self.conn.client_id,
+            self.query_id,
+            index,
+            if is_conn_reliable { now } else { Nanos(0) },
+        );
+        let path = QUERIES[self.query_id].0;
+        encode_request("GET", &format!("{path}?index={index}&wait={WAIT}"), "")
     }
 
-    fn hear(&mut self, now: Nanos, bytes: &[u8], common: &mut Common) -> Verdict<Vec<u8>> {
-        self.inbox.extend_from_slice(bytes);
-        while let Some(response) = take(&mut self.inbox)? {
-            self.line.waits_since = now;
-            let asked = self.asked.take().ok_or("a response without a request")?;
-            let roll = &mut common.consul.roll;
-            roll.parked.remove(&self.line.at);
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
+        self.input.extend_from_slice(bytes);
+        while let Some(response) = parse_response(&mut self.input)? {
+            self.conn.waiting_since = now;
+            let pending = self.pending.take().ok_or("a response without a request")?;
+            let catalog_oracle = &mut shared.consul.catalog_oracle;
+            catalog_oracle.blocked.remove(&self.conn.client_id);
             if response.status >= 500 {
                 continue;
             }
-            common.tally.consul_news += 1;
-            let judged = match response.status {
-                200 => roll.show(self.question, response.index, hash128(&response.body), asked.floor),
+            shared.stats.consul_watch_replies += 1;
+            let verdict = match response.status {
+                200 => catalog_oracle.observe(
+                    self.query_id,
+                    response.index,
+                    hash128(&response.body),
+                    pending.min_index,
+                ),
                 status => Err(format!("28: a query is answered with status {status}: {}", response.text())),
             };
-            judged.map_err(|why| format!("{why} (watcher {})", self.line.at))?;
-            self.seen = response.index;
+            verdict.map_err(|error| format!("{error} (watcher {})", self.conn.client_id))?;
+            self.seen_index = response.index;
         }
         Ok(Vec::new())
     }
 
-    /// `Roll::judge_parked` checks for missed changes throughout the run.
-    fn lacks(&self, _: &Common) -> Option<String> {
+    /// `CatalogOracle::check_blocked_queries` checks for missed changes throughout the run.
+    fn missed_event(&self, _: &SharedState) -> Option<String> {
         None
     }
 }

@@ -17,22 +17,22 @@ impl Response {
     }
 
     /// Whether this error guarantees that the request had no effect.
-    pub fn is_undone(&self) -> bool {
+    pub fn is_definite_failure(&self) -> bool {
         self.status >= 500 && self.body == b"No cluster leader"
     }
 }
 
-pub fn request(method: &str, path: &str, body: &str) -> Vec<u8> {
+pub fn encode_request(method: &str, path: &str, body: &str) -> Vec<u8> {
     format!("{method} /v1/{path} HTTP/1.1\r\nHost: consul\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         .into_bytes()
 }
 
-/// Takes a whole response off the front.
-pub fn take(input: &mut Vec<u8>) -> Result<Option<Response>, String> {
+/// Removes the first response from `input` and returns it, or returns `None` if it is incomplete.
+pub fn parse_response(input: &mut Vec<u8>) -> Result<Option<Response>, String> {
     let mut rest = &input[..];
-    let Some(found) = take_response(&mut rest, BODY_MAX).map_err(|why| why.0)? else { return Ok(None) };
-    let index = found.number("X-Consul-Index").unwrap_or(0);
-    let response = Response { status: found.status, index, body: found.body.into_owned() };
+    let Some(parsed) = take_response(&mut rest, BODY_MAX).map_err(|error| error.0)? else { return Ok(None) };
+    let index = parsed.numeric_header("X-Consul-Index").unwrap_or(0);
+    let response = Response { status: parsed.status, index, body: parsed.body.into_owned() };
     *input = rest.to_vec();
     Ok(Some(response))
 }

@@ -7,23 +7,23 @@ use quorate_wire::protobuf::{put_bytes, put_number};
 use crate::machine::CLUSTER;
 use crate::net::address;
 
-/// Draws a gRPC path and request. Some requests name members that do not exist.
-pub fn draw(rng: &mut Rng) -> (&'static str, Vec<u8>) {
+/// Generates a random gRPC path and request. Some requests refer to members that do not exist.
+pub fn random_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let node = NodeId(rng.between(1, 4) as u8);
     let mut message = Vec::new();
-    let mut name = |node: NodeId| put_number(&mut message, 1, member_id(CLUSTER.0 as u64, node.0));
+    let mut put_member = |node: NodeId| put_number(&mut message, 1, member_id(CLUSTER.0 as u64, node.0));
     let path = match rng.below(4) {
         0 | 1 => {
-            name(node);
+            put_member(node);
             "/etcdserverpb.Maintenance/MoveLeader"
         }
         2 => {
-            name(node);
+            put_member(node);
             put_bytes(&mut message, 2, format!("http://{}", address(node)).as_bytes());
             "/etcdserverpb.Cluster/MemberUpdate"
         }
         _ => {
-            name(NodeId(99));
+            put_member(NodeId(99));
             "/etcdserverpb.Cluster/MemberRemove"
         }
     };
@@ -31,7 +31,7 @@ pub fn draw(rng: &mut Rng) -> (&'static str, Vec<u8>) {
 }
 
 /// Whether a membership call may end with this status: success, rejection or unknown outcome.
-pub fn is_answer(code: u8) -> bool {
+pub fn is_expected_status(code: u8) -> bool {
     use super::{NOT_FOUND, UNKNOWN};
     const FAILED_PRECONDITION: u8 = 9;
     matches!(code, 0 | UNKNOWN | NOT_FOUND | FAILED_PRECONDITION)

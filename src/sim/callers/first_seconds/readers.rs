@@ -1,31 +1,31 @@
-//! One local read on a new connection, for each door that answers without a leader. The ZooKeeper door does not: it closes
-//! connections until it has one.
+//! Readers that send one local read on a new connection, for each door that serves reads without a leader. The ZooKeeper door is
+//! excluded, because it closes connections while there is no leader.
 
 use quorate_base::{Index, NodeId};
-use quorate_doors::native::wire::{self, Ask, Front, Hello, Say};
+use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
-use quorate_realms::catalog::STATE;
+use quorate_realms::catalog::QUERY_STATE;
 use quorate_realms::kv::ops::{Query, Range};
-use quorate_wire::client::{Grpc, Heard};
-use quorate_wire::protobuf::{number_in, put_bytes, put_number, within};
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::protobuf::{bytes_field, number_in, put_bytes, put_number};
 use quorate_wire::response::take_response;
 use serde_json::Value;
 
-use crate::callers::HOSTS;
-use crate::callers::caller::Common;
-use crate::callers::judge::Verdict;
-use crate::net::{CONSULS, KEEPERS, RESOLVER, address, caller};
-use crate::tally::Tally;
+use crate::callers::FIRST_HOST;
+use crate::callers::native::SharedState;
+use crate::callers::oracle::Verdict;
+use crate::net::{DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ZK_CLIENT, address, caller_id};
+use crate::stats::Stats;
 
 /// The range of keys that the ordinary clients change most often.
-const FROM: &[u8] = b"k";
-const END: &[u8] = b"l";
+const RANGE_START: &[u8] = b"k";
+const RANGE_END: &[u8] = b"l";
 /// The Consul clients write this key and never delete it.
 const CONSUL_KEY: &str = "k0";
 
 /// The catalog's name for a host that registers services and never leaves.
 fn host_name() -> String {
-    format!("ip-{}", address(caller(HOSTS)).ip()).replace('.', "-")
+    format!("ip-{}", address(caller_id(FIRST_HOST)).ip()).replace('.', "-")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,22 +39,22 @@ pub enum Door {
 impl Door {
     pub const ALL: [Door; 4] = [Door::Native, Door::Etcd, Door::Consul, Door::Dns];
 
-    /// The last of the machines whose connections arrive at this door.
+    /// Returns the reader's machine, which is the last in the range of client machines assigned to this door.
     pub fn machine(self) -> NodeId {
-        caller([KEEPERS - 1, CONSULS - 1, RESOLVER - 1, RESOLVER][self as usize])
+        caller_id([FIRST_ZK_CLIENT - 1, FIRST_CONSUL_CLIENT - 1, DNS_CLIENT - 1, DNS_CLIENT][self as usize])
     }
 
-    pub fn counter(self, tally: &mut Tally) -> &mut u64 {
+    pub fn counter(self, stats: &mut Stats) -> &mut u64 {
         match self {
-            Door::Native => &mut tally.leaderless_native,
-            Door::Etcd => &mut tally.leaderless_etcd,
-            Door::Consul => &mut tally.leaderless_consul,
-            Door::Dns => &mut tally.leaderless_dns,
+            Door::Native => &mut stats.leaderless_native,
+            Door::Etcd => &mut stats.leaderless_etcd,
+            Door::Consul => &mut stats.leaderless_consul,
+            Door::Dns => &mut stats.leaderless_dns,
         }
     }
 }
 
-/// The age of a state, as the readers can see it. No field ever decreases along the log.
+/// How far a state has advanced, in the terms that the readers can observe. No field ever decreases as the log is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {
     applied: Index,
@@ -65,16 +65,17 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Whether a node with this state must answer. The etcd door is closed until the cluster has agreed on its feature level.
-    pub fn opens(self, door: Door) -> bool {
+    /// Whether a node with this state must respond at `door`. The etcd door is closed until the cluster has reached its feature
+    /// level.
+    pub fn must_serve(self, door: Door) -> bool {
         self.applied > Index(0) && (door != Door::Etcd || self.level >= quorate_doors::etcd::LEVEL)
     }
 
-    pub fn of(apply: &Apply) -> Progress {
+    pub fn from_apply(apply: &Apply) -> Progress {
         if apply.applied() == Index(0) {
             return Progress::default();
         }
-        let catalog = apply.machine().catalog(&[STATE]);
+        let catalog = apply.machine().catalog_view(&[QUERY_STATE]);
         Progress {
             applied: apply.applied(),
             level: apply.machine().core().level(),
@@ -87,27 +88,27 @@ impl Progress {
 
 pub struct Reader {
     pub door: Door,
-    floor: Progress,
+    min_progress: Progress,
     input: Vec<u8>,
-    grpc: Grpc,
+    grpc: GrpcClient,
 }
 
 impl Reader {
-    pub fn new(door: Door, floor: Progress) -> Reader {
-        Reader { door, floor, input: Vec::new(), grpc: Grpc::default() }
+    pub fn new(door: Door, min_progress: Progress) -> Reader {
+        Reader { door, min_progress, input: Vec::new(), grpc: GrpcClient::default() }
     }
 
-    /// The greeting and the read, in one piece.
+    /// Encodes the handshake and the read request into one buffer.
     pub fn request(&mut self) -> Vec<u8> {
         let (mut out, mut message) = (Vec::new(), Vec::new());
         match self.door {
             Door::Native => {
-                wire::put_frame(&mut out, Ask::Hello as u8, 0, &Hello::default().encode());
-                wire::put_frame(&mut out, Ask::ReadLocal as u8, 1, &query().encode());
+                wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &Hello::default().encode());
+                wire::put_frame(&mut out, RequestKind::ReadLocal as u8, 1, &query().encode());
             }
             Door::Etcd => {
-                put_bytes(&mut message, 1, FROM);
-                put_bytes(&mut message, 2, END);
+                put_bytes(&mut message, 1, RANGE_START);
+                put_bytes(&mut message, 2, RANGE_END);
                 put_number(&mut message, 7, 1); // serializable
                 put_number(&mut message, 9, 1); // count_only
                 out = self.grpc.connect();
@@ -129,51 +130,55 @@ impl Reader {
         out
     }
 
-    /// Checks the answer. Returns `None` until a complete answer has arrived; an error response is not an answer.
-    pub fn receive(&mut self, bytes: &[u8], common: &mut Common) -> Option<Verdict> {
+    /// Checks the response. Returns `None` until a complete response has arrived, and also for an error response.
+    pub fn receive(&mut self, bytes: &[u8], shared: &mut SharedState) -> Option<Verdict> {
         self.input.extend_from_slice(bytes);
         match self.door {
-            Door::Native => self.check_native(common),
-            Door::Etcd => self.check_etcd(bytes, common),
-            Door::Consul => self.check_consul(common),
+            Door::Native => self.check_native(shared),
+            Door::Etcd => self.check_etcd(bytes, shared),
+            Door::Consul => self.check_consul(shared),
             Door::Dns => self.check_dns(),
         }
     }
 
-    fn check_native(&self, common: &Common) -> Option<Verdict> {
+    fn check_native(&self, shared: &SharedState) -> Option<Verdict> {
         let mut rest = &self.input[..];
-        while let Ok(Front::Frame(head, body)) = wire::take_frame(&mut rest, u32::MAX) {
-            if head.kind == Say::Reply as u8 {
-                let checked = common.judge.judge_read(&query(), body);
-                return Some(
-                    checked.and_then(|(revision, _)| at_least("revision", revision, self.floor.revision)),
-                );
+        while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
+            if header.kind == ResponseKind::Reply as u8 {
+                let verdict = shared.oracle.check_read(&query(), body);
+                return Some(verdict.and_then(|(revision, _)| {
+                    check_at_least("revision", revision, self.min_progress.revision)
+                }));
             }
         }
         None
     }
 
-    fn check_etcd(&mut self, bytes: &[u8], common: &Common) -> Option<Verdict> {
-        let mut events = self.grpc.hear(bytes, &mut Vec::new()).ok()?.into_iter();
-        let message = events
-            .find_map(|event| if let Heard::Message(_, message) = event { Some(message) } else { None })?;
-        let (revision, count) = (number_in(within(&message, 1), 3), number_in(&message, 4));
-        let model = &common.judge.model;
-        if revision > model.revision || count != model.span(FROM, END, revision).len() as u64 {
+    fn check_etcd(&mut self, bytes: &[u8], shared: &SharedState) -> Option<Verdict> {
+        let mut events = self.grpc.receive(bytes, &mut Vec::new()).ok()?.into_iter();
+        let message =
+            events.find_map(
+                |event| if let GrpcEvent::Message(_, message) = event { Some(message) } else { None },
+            )?;
+        let (revision, count) = (number_in(bytes_field(&message, 1), 3), number_in(&message, 4));
+        let model = &shared.oracle.model;
+        if revision > model.revision
+            || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64
+        {
             return Some(Err(format!(
                 "12: a range counts {count} keys at revision {revision}, which contradicts the log"
             )));
         }
-        Some(at_least("revision", revision, self.floor.revision))
+        Some(check_at_least("revision", revision, self.min_progress.revision))
     }
 
-    fn check_consul(&self, common: &mut Common) -> Option<Verdict> {
+    fn check_consul(&self, shared: &mut SharedState) -> Option<Verdict> {
         let response = take_response(&mut &self.input[..], 1 << 20).ok()?;
         let response = response.filter(|response| matches!(response.status, 200 | 404))?;
         let entries: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let (index, value) = (entries[0]["ModifyIndex"].as_u64().unwrap_or(0), entries[0]["Value"].as_str());
-        let checked = common.consul.show(CONSUL_KEY, index, value.unwrap_or_default(), 0);
-        Some(checked.and_then(|()| at_least("index", index, self.floor.consul_index)))
+        let verdict = shared.consul.observe(CONSUL_KEY, index, value.unwrap_or_default(), 0);
+        Some(verdict.and_then(|()| check_at_least("index", index, self.min_progress.consul_index)))
     }
 
     fn check_dns(&self) -> Option<Verdict> {
@@ -182,17 +187,17 @@ impl Reader {
         let header: &[u8; 12] = self.input.get(2..)?.first_chunk()?;
         let (code, records) = (header[3] & 0xf, u16::from_be_bytes([header[6], header[7]]));
         matches!(code, NO_ERROR | NO_SUCH_NAME)
-            .then(|| at_least("address count", records.into(), self.floor.has_host.into()))
+            .then(|| check_at_least("address count", records.into(), self.min_progress.has_host.into()))
     }
 }
 
 fn query() -> Query {
-    Query::Range(Range { key: FROM.into(), end: END.into(), ..Range::default() })
+    Query::Range(Range { key: RANGE_START.into(), end: RANGE_END.into(), ..Range::default() })
 }
 
-fn at_least(what: &str, shown: u64, floor: u64) -> Verdict {
-    if shown < floor {
-        return Err(format!("37: a local read shows {what} {shown}, but the node must know {floor}"));
+fn check_at_least(name: &str, observed: u64, min: u64) -> Verdict {
+    if observed < min {
+        return Err(format!("37: a local read shows {name} {observed}, but the node must know {min}"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The last answers of the servers, for the time in which none is reachable.
+//! A cache of recent server responses, used while no server is reachable.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -10,7 +10,8 @@ const BYTES_MAX: usize = 16 << 20;
 /// The approximate cost of an entry, apart from its key and value.
 const ENTRY_BYTES: usize = 200;
 
-/// Two generations of entries, and the size of the newer one. The older one is dropped when the newer one is full, so answers that clients keep asking for stay.
+/// An approximate LRU cache. It holds two generations of entries and the size of the newer one. When the newer generation is
+/// full, it replaces the older one, so frequently refreshed entries survive.
 pub struct Cache<T>(Mutex<([Generation<T>; 2], usize)>);
 
 type Generation<T> = HashMap<String, Entry<T>>;
@@ -18,7 +19,7 @@ type Generation<T> = HashMap<String, Entry<T>>;
 struct Entry<T> {
     value: T,
     bytes: usize,
-    since: Instant,
+    stored_at: Instant,
 }
 
 impl<T> Default for Cache<T> {
@@ -28,7 +29,7 @@ impl<T> Default for Cache<T> {
 }
 
 impl<T: Clone> Cache<T> {
-    /// `bytes` is the size of the value.
+    /// Stores a value of size `bytes`. An entry larger than a quarter of `BYTES_MAX` is not cached.
     pub fn put(&self, key: String, value: T, bytes: usize) {
         let bytes = bytes + key.len() + ENTRY_BYTES;
         let ([new, old], used) = &mut *lock(&self.0);
@@ -41,7 +42,7 @@ impl<T: Clone> Cache<T> {
             (*old, *used) = (std::mem::take(new), 0);
         }
         *used += bytes;
-        new.insert(key, Entry { value, bytes, since: Instant::now() });
+        new.insert(key, Entry { value, bytes, stored_at: Instant::now() });
     }
 
     /// Returns the value and its age.
@@ -49,7 +50,7 @@ impl<T: Clone> Cache<T> {
         lock(&self.0)
             .0
             .iter()
-            .find_map(|all| all.get(key))
-            .map(|entry| (entry.value.clone(), entry.since.elapsed()))
+            .find_map(|generation| generation.get(key))
+            .map(|entry| (entry.value.clone(), entry.stored_at.elapsed()))
     }
 }

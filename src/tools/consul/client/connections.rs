@@ -31,7 +31,7 @@ struct Entry {
 /// An open connection. Dropping it removes it from the table.
 pub struct Connection {
     stream: Arc<TcpStream>,
-    port: Arc<Connections>,
+    registry: Arc<Connections>,
 }
 
 impl Table {
@@ -62,7 +62,7 @@ impl Connections {
         let stream = Arc::new(stream);
         let entry = Entry { stream: stream.clone(), last_request: Instant::now(), bytes: 0 };
         table.entries.insert(stream.as_raw_fd(), entry);
-        Connection { stream, port: self.clone() }
+        Connection { stream, registry: self.clone() }
     }
 }
 
@@ -72,7 +72,7 @@ impl Connection {
     }
 
     pub fn on_request(&self) {
-        if let Some(entry) = lock(&self.port.table).entries.get_mut(&self.stream.as_raw_fd()) {
+        if let Some(entry) = lock(&self.registry.table).entries.get_mut(&self.stream.as_raw_fd()) {
             entry.last_request = Instant::now();
         }
     }
@@ -80,12 +80,12 @@ impl Connection {
     /// Records the size of this connection's buffer, and evicts the largest connections while the total is too high. Fails if
     /// this connection was evicted earlier.
     pub fn set_buffered(&self, bytes: usize) -> io::Result<()> {
-        let mut table = lock(&self.port.table);
+        let mut table = lock(&self.registry.table);
         let entry =
             table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
         let previous = std::mem::replace(&mut entry.bytes, bytes);
         table.bytes = table.bytes - previous + bytes;
-        while table.bytes > self.port.bytes_max {
+        while table.bytes > self.registry.bytes_max {
             table.evict(|entry| entry.bytes);
         }
         Ok(())
@@ -94,7 +94,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        lock(&self.port.table).remove(self.stream.as_raw_fd());
+        lock(&self.registry.table).remove(self.stream.as_raw_fd());
     }
 }
 

@@ -1,31 +1,33 @@
-//! The agent's HTTP port. It passes requests to a server, unless `own` handles them.
+//! The agent's HTTP port. It passes requests to a server, unless `agent_api` handles them.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use quorate_doors::consul::datacenters::FORWARDED;
-use quorate_doors::consul::local::{self, AGENT, BODY_MAX, CROSS_SITE};
-use quorate_doors::probe::CHECK;
-use quorate_wire::chunks::{END, put_chunk};
-use quorate_wire::http1::{self, EMPTY_HEADERS, Front, Requests, decoded, put_close, put_header, put_status};
+use quorate_doors::consul::datacenters::FORWARDED_HEADER;
+use quorate_doors::consul::local::{self, AGENT_HEADER, BODY_MAX, CROSS_SITE_ERROR};
+use quorate_doors::probe::CHECK_HEADER;
+use quorate_wire::chunks::{LAST_CHUNK, put_chunk};
+use quorate_wire::http1::{
+    self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode, put_header,
+    put_status,
+};
 
+use super::connection::{BufferedResponse, is_closed};
 use super::connections::Connection;
-use super::link::{Whole, is_over};
 use super::servers::{Failure, Request, Response};
-use super::{Agent, own};
+use super::{Agent, agent_api};
 
 /// How long a client may take to send the rest of a request, or to read a part of a response.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Consul's error, which clients know.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// Consul's exact error text, which clients recognise.
 pub const NO_SERVERS: &str = "No known Consul servers";
 /// Headers that the agent sets itself.
-const OWN_HEADERS: [&str; 5] = ["host", "x-consul-token", "authorization", AGENT, FORWARDED];
-/// Writes that may be repeated if their response is lost.
-const REPEATABLE: [&str; 3] = ["/v1/session/renew/", "/v1/agent/check/", "/v1/agent/service/"];
+const AGENT_HEADERS: [&str; 5] = ["host", "x-consul-token", "authorization", AGENT_HEADER, FORWARDED_HEADER];
+/// Path prefixes of writes that are safe to retry if their response is lost.
+const IDEMPOTENT_PATHS: [&str; 3] = ["/v1/session/renew/", "/v1/agent/check/", "/v1/agent/service/"];
 
-/// A client's request.
-pub struct Asked<'a> {
+pub struct ClientRequest<'a> {
     pub method: &'a str,
     /// The decoded path.
     pub path: String,
@@ -33,29 +35,32 @@ pub struct Asked<'a> {
     pub body: &'a [u8],
     pub token: String,
     accepts_gzip: bool,
-    request: Request,
+    upstream: Request,
     client: &'a TcpStream,
 }
 
-impl Asked<'_> {
+impl ClientRequest<'_> {
     pub fn param(&self, name: &str) -> Option<&str> {
         param(self.query, name)
     }
 
     pub fn forward(&self, agent: &Agent) -> Result<Response, Failure> {
-        agent.servers.ask(&self.request, &|| is_over(self.client, false))
+        agent.servers.send(&self.upstream, &|| is_closed(self.client, false))
     }
 
-    /// The key in the cache, if the client accepts a stale answer. Consul's agents answer `/v1/agent/` from their own state.
-    fn key(&self) -> Option<String> {
-        let is_stale = ["stale", "cached"].iter().any(|name| self.param(name).is_some())
+    /// Returns the cache key if a stale response is acceptable. That includes `/v1/agent/`, which Consul's agents serve from
+    /// local state.
+    fn cache_key(&self) -> Option<String> {
+        let allows_stale = ["stale", "cached"].iter().any(|name| self.param(name).is_some())
             && self.param("max_stale").is_none();
-        let may = self.method == "GET"
-            && (is_stale || self.path.starts_with("/v1/agent/"))
+        let is_cacheable = self.method == "GET"
+            && (allows_stale || self.path.starts_with("/v1/agent/"))
             && !self.path.starts_with("/v1/acl/");
         let params =
             self.query.split('&').filter(|part| !part.starts_with("index=") && !part.starts_with("wait="));
-        may.then(|| format!("{:?}", (&self.token, self.accepts_gzip, &self.path, params.collect::<Vec<_>>())))
+        is_cacheable.then(|| {
+            format!("{:?}", (&self.token, self.accepts_gzip, &self.path, params.collect::<Vec<_>>()))
+        })
     }
 }
 
@@ -63,154 +68,183 @@ fn param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     query
         .split('&')
         .map(|part| part.split_once('=').unwrap_or((part, "")))
-        .find(|(given, _)| *given == name)
+        .find(|(key, _)| *key == name)
         .map(|(_, value)| value)
 }
 
 pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
     let mut client = connection.stream();
     client.set_nodelay(true)?;
-    client.set_read_timeout(Some(PATIENCE))?;
-    client.set_write_timeout(Some(PATIENCE))?;
-    let (mut requests, mut inbox, mut buffer) = (Requests::default(), Vec::new(), vec![0; 4 << 10]);
+    client.set_read_timeout(Some(IO_TIMEOUT))?;
+    client.set_write_timeout(Some(IO_TIMEOUT))?;
+    let (mut reader, mut input, mut buffer) = (RequestReader::default(), Vec::new(), vec![0; 4 << 10]);
     loop {
-        connection.set_buffered(inbox.capacity())?;
-        let (mut rest, mut headers, mut out) = (&inbox[..], EMPTY_HEADERS, Vec::new());
-        match requests.take(&mut rest, &mut headers, BODY_MAX, &mut out) {
-            Front::Need(_) => {
+        connection.set_buffered(input.capacity())?;
+        let (mut rest, mut headers, mut out) = (&input[..], EMPTY_HEADERS, Vec::new());
+        match reader.take(&mut rest, &mut headers, BODY_MAX, &mut out) {
+            ParseResult::Incomplete(_) => {
                 client.write_all(&out)?;
                 match client.read(&mut buffer) {
                     Ok(0) => return Ok(()),
-                    Ok(length) => inbox.extend_from_slice(&buffer[..length]),
-                    Err(why)
-                        if why.kind() == ErrorKind::Interrupted
-                            || why.kind() == ErrorKind::WouldBlock && inbox.is_empty() => {}
-                    Err(why) => return Err(why),
+                    Ok(length) => input.extend_from_slice(&buffer[..length]),
+                    Err(error)
+                        if error.kind() == ErrorKind::Interrupted
+                            || error.kind() == ErrorKind::WouldBlock && input.is_empty() => {}
+                    Err(error) => return Err(error),
                 }
             }
-            Front::Bad(status, text) => return send(client, (Whole::text(status, text), None), true, false),
-            Front::Whole(request) => {
+            ParseResult::Invalid(status, text) => {
+                return send(client, (BufferedResponse::text(status, text), None), true, false);
+            }
+            ParseResult::Complete(request) => {
                 connection.on_request();
-                let closes = request.closes || request.is_old;
+                let should_close = request.should_close || request.is_http10;
                 client.write_all(&out)?;
-                send(client, respond(agent, client, &request), closes, request.is_old)?;
-                own::end_if_left(agent, request.target.contains("/leave"));
-                if closes {
+                send(client, respond(agent, client, &request), should_close, request.is_http10)?;
+                agent_api::exit_if_left(agent, request.target.contains("/leave"));
+                if should_close {
                     return Ok(());
                 }
-                inbox = rest.to_vec();
+                input = rest.to_vec();
             }
         }
     }
 }
 
-/// `is_old` is set for HTTP/1.0, which has no chunks.
-fn send(mut client: &TcpStream, (whole, rest): Response, closes: bool, is_old: bool) -> io::Result<()> {
+/// Writes a response to the client. A streamed body uses chunked encoding, except for HTTP/1.0, which lacks it.
+fn send(
+    mut client: &TcpStream,
+    (response, rest): Response,
+    should_close: bool,
+    is_http10: bool,
+) -> io::Result<()> {
     let mut out = Vec::new();
     if rest.is_none() {
-        whole.put(&mut out);
+        response.encode(&mut out);
     } else {
-        put_status(&mut out, whole.status);
-        out.extend_from_slice(&whole.headers);
-        out.extend_from_slice(if is_old { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" });
+        put_status(&mut out, response.status);
+        out.extend_from_slice(&response.headers);
+        out.extend_from_slice(if is_http10 { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" });
     }
-    if closes {
-        put_close(&mut out, 0);
+    if should_close {
+        insert_close_header(&mut out, 0);
     }
-    let Some(mut link) = rest else { return client.write_all(&out) };
-    let mut part = Some(whole.body);
-    while let Some(bytes) = part {
-        if is_old || bytes.is_empty() {
+    let Some(mut conn) = rest else { return client.write_all(&out) };
+    let mut chunk = Some(response.body);
+    while let Some(bytes) = chunk {
+        if is_http10 || bytes.is_empty() {
             out.extend(bytes)
         } else {
             put_chunk(&mut out, &bytes)
         }
         client.write_all(&std::mem::take(&mut out))?;
-        part = link.chunk(&|| is_over(client, false))?;
+        chunk = conn.next_chunk(&|| is_closed(client, false))?;
     }
-    client.write_all(if is_old { b"" } else { END })
+    client.write_all(if is_http10 { b"" } else { LAST_CHUNK })
 }
 
-fn respond(agent: &Agent, client: &TcpStream, http: &http1::Request<'_, '_>) -> Response {
-    let target = local::origin_form(http.target);
+fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, '_>) -> Response {
+    let target = local::origin_form(http_request.target);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let text = |raw: &str, plus| {
-        String::from_utf8_lossy(&decoded(raw.as_bytes(), plus).unwrap_or(raw.into())).into_owned()
+    let decode = |raw: &str, plus_as_space| {
+        String::from_utf8_lossy(&percent_decode(raw.as_bytes(), plus_as_space).unwrap_or(raw.into()))
+            .into_owned()
     };
-    let shown = [text(param(query, "token").unwrap_or_default(), true), local::token(http.headers).into()];
-    let shown = shown.into_iter().find(|token| !token.is_empty());
-    // A web page cannot know a token, but it would get the default one.
-    if (shown.is_none() || !agent.plan.has_acl) && local::is_cross_site(http.headers) {
-        return (Whole::text(403, CROSS_SITE), None);
+    let client_token = [
+        decode(param(query, "token").unwrap_or_default(), true),
+        local::token_from_headers(http_request.headers).into(),
+    ];
+    let client_token = client_token.into_iter().find(|token| !token.is_empty());
+    // Prevent cross-site request forgery. A web page cannot know a token, but its request would use the default token.
+    if (client_token.is_none() || !agent.config.has_acl) && local::is_cross_site(http_request.headers) {
+        return (BufferedResponse::text(403, CROSS_SITE_ERROR), None);
     }
-    // A client that cannot reach this port may still register a check that does.
-    let is_check = !http.headers.first(CHECK).is_empty();
-    if is_check && !matches!(http.method, "GET" | "HEAD") {
-        return (Whole::text(403, "Permission denied: a health check may only read from an agent"), None);
+    // Restrict requests from health checks, because a client that cannot reach this port could register a check that can.
+    let is_check = !http_request.headers.get(CHECK_HEADER).is_empty();
+    if is_check && !matches!(http_request.method, "GET" | "HEAD") {
+        return (
+            BufferedResponse::text(403, "Permission denied: a health check may only read from an agent"),
+            None,
+        );
     }
-    let token = shown.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
-    let path = text(path, false);
+    let token = client_token.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
+    let path = decode(path, false);
     let mut headers = Vec::new();
-    http.headers.put_end_to_end(&mut headers, &OWN_HEADERS);
-    let mut request =
-        agent.servers.request(&format!("{} {target}", http.method), &headers, &token, &http.body);
-    request.is_repeatable = http.method == "GET" || REPEATABLE.iter().any(|start| path.starts_with(start));
-    request.is_endless = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");
-    let accepts_gzip = http1::accepts_gzip(http.headers);
-    let asked =
-        Asked { method: http.method, path, query, body: &http.body, token, accepts_gzip, request, client };
-    match own::respond(agent, &asked) {
-        Ok(None) => forward(agent, &asked),
-        Ok(Some(whole)) => (whole, None),
-        Err(refused) => (Whole::text(refused.status, &refused.text), None),
+    http_request.headers.put_end_to_end(&mut headers, &AGENT_HEADERS);
+    let mut upstream = agent.servers.build_request(
+        &format!("{} {target}", http_request.method),
+        &headers,
+        &token,
+        &http_request.body,
+    );
+    upstream.is_idempotent =
+        http_request.method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
+    upstream.is_streaming = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");
+    let accepts_gzip = http1::accepts_gzip(http_request.headers);
+    let request = ClientRequest {
+        method: http_request.method,
+        path,
+        query,
+        body: &http_request.body,
+        token,
+        accepts_gzip,
+        upstream,
+        client,
+    };
+    match agent_api::respond(agent, &request) {
+        Ok(None) => forward(agent, &request),
+        Ok(Some(response)) => (response, None),
+        Err(error) => (BufferedResponse::text(error.status, &error.text), None),
     }
 }
 
-fn forward(agent: &Agent, asked: &Asked<'_>) -> Response {
-    // A server closes the connection after an upload, and the agent would have to hold all of it.
-    if (asked.method, &*asked.path) == ("PUT", "/v1/snapshot") {
-        return (Whole::text(400, "restore a snapshot at a server, not through an agent"), None);
+fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
+    // Snapshot uploads are not forwarded. The agent would have to buffer the whole upload, and the server closes the connection
+    // afterwards.
+    if (request.method, &*request.path) == ("PUT", "/v1/snapshot") {
+        return (BufferedResponse::text(400, "restore a snapshot at a server, not through an agent"), None);
     }
-    let failure = match asked.forward(agent) {
-        Ok((whole, None)) => {
-            // A refusal also replaces the entry, so that a revoked token does not get the old answer later.
-            if let Some(key) = asked.key().filter(|_| whole.status != 500) {
-                agent.responses.put(key, whole.clone(), whole.headers.len() + whole.body.len());
+    let failure = match request.forward(agent) {
+        Ok((response, None)) => {
+            // A denial also replaces the entry, so that a revoked token cannot get the old response later.
+            if let Some(key) = request.cache_key().filter(|_| response.status != 500) {
+                agent.http_cache.put(key, response.clone(), response.headers.len() + response.body.len());
             }
-            return (whole, None);
+            return (response, None);
         }
         Ok(stream) => return stream,
         Err(failure) => failure,
     };
-    let Some((mut whole, age)) = asked.key().and_then(|key| agent.responses.get(&key)) else {
-        return (failed(&failure), None);
+    let Some((mut response, age)) = request.cache_key().and_then(|key| agent.http_cache.get(&key)) else {
+        return (failure_response(&failure), None);
     };
-    // Otherwise a client with a blocking query would spin.
-    if asked.param("index").is_some_and(|index| index != "0") {
+    // Delay the cached response to a blocking query, or the client would spin.
+    if request.param("index").is_some_and(|index| index != "0") {
         std::thread::sleep(Duration::from_secs(1));
     }
     let age = age.as_secs();
-    let replaced = [
+    let overrides = [
         ("X-Cache", "HIT".into()),
         ("Age", age.to_string()),
         ("X-Consul-Knownleader", "false".into()),
         ("X-Consul-Lastcontact", (age * 1000).to_string()),
     ];
-    let lines = whole.headers.split_inclusive(|byte| *byte == b'\n');
-    whole.headers = lines
-        .filter(|line| !replaced.iter().any(|(name, _)| line.starts_with(name.as_bytes())))
+    let lines = response.headers.split_inclusive(|byte| *byte == b'\n');
+    response.headers = lines
+        .filter(|line| !overrides.iter().any(|(name, _)| line.starts_with(name.as_bytes())))
         .flatten()
         .copied()
         .collect();
-    replaced.iter().for_each(|(name, value)| put_header(&mut whole.headers, name, value.as_bytes()));
-    (whole, None)
+    overrides.iter().for_each(|(name, value)| put_header(&mut response.headers, name, value.as_bytes()));
+    (response, None)
 }
 
-pub fn failed(failure: &Failure) -> Whole {
+pub fn failure_response(failure: &Failure) -> BufferedResponse {
     match failure {
-        Failure::Unreachable => Whole::text(500, NO_SERVERS),
-        Failure::Unknown(why) => {
-            Whole::text(500, &format!("rpc error making call: {why}; the request may have been executed"))
-        }
+        Failure::Unreachable => BufferedResponse::text(500, NO_SERVERS),
+        Failure::Unknown(error) => BufferedResponse::text(
+            500,
+            &format!("rpc error making call: {error}; the request may have been executed"),
+        ),
     }
 }

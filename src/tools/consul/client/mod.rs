@@ -1,25 +1,25 @@
 //! `quorate consul agent` without `-server`: a client agent, which runs on the host of an application.
 //!
-//! | file | owns |
+//! | module | purpose |
 //! |---|---|
-//! | `plan` | the agent's settings |
-//! | `link`, `servers` | connections to the servers, and the choice among them |
-//! | `presence` | probes the servers, and sends the heartbeat |
-//! | `sync` | runs the checks, and keeps the catalog in line with the host's registrations |
-//! | `http`, `own`, `cache` | the HTTP port: forwarding, the requests that concern the agent itself, answers without a server |
+//! | `config` | the agent's settings |
+//! | `connection`, `servers` | connections to the servers, and server selection |
+//! | `heartbeat` | probes the servers, and sends the heartbeat |
+//! | `sync` | runs the checks, and syncs the host's registrations to the catalog |
+//! | `http`, `agent_api`, `cache` | the HTTP port: forwarding, the agent's own endpoints, cached responses |
 //! | `dns` | the DNS port |
 //! | `connections` | the limits on the connections of each port |
 //!
 //! Each connection has a thread. An agent serves the few programs of one host, so it does not need the server's event loops.
 
+mod agent_api;
 mod cache;
+mod config;
+mod connection;
 mod connections;
 mod dns;
+mod heartbeat;
 mod http;
-mod link;
-mod own;
-mod plan;
-mod presence;
 mod servers;
 mod sync;
 
@@ -30,7 +30,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-pub use plan::Plan;
+pub use config::AgentConfig;
 use quorate_doors::consul::local::Registry;
 use quorate_doors::consul::secrets::SharedToken;
 use quorate_drive as drive;
@@ -39,7 +39,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::cache::Cache;
 use self::connections::{Connection, Connections};
-use self::servers::Servers;
+use self::servers::ServerPool;
 use crate::tools::private_file;
 
 const STACK_BYTES: usize = 512 << 10;
@@ -49,30 +49,31 @@ const THREADS_MAX: usize = 4096;
 const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 /// The memory for the requests of one port.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
-const REGISTRY: &str = "registrations.json";
+const REGISTRY_FILE: &str = "registrations.json";
 
-type Reread = Box<dyn Fn() -> Result<Plan, String> + Send + Sync>;
+type ReloadFn = Box<dyn Fn() -> Result<AgentConfig, String> + Send + Sync>;
 
 struct Agent {
-    /// The settings at the start. A reload changes only the fields below.
-    plan: Plan,
-    reread: Reread,
+    /// The configuration at startup. A reload updates only `meta`, the tokens and `registry`.
+    config: AgentConfig,
+    reload_config: ReloadFn,
     id: String,
     meta: Mutex<Map<String, Value>>,
     default_token: SharedToken,
     agent_token: SharedToken,
-    servers: Servers,
+    servers: ServerPool,
     registry: Mutex<Registry>,
-    /// Held while the catalog is changed on the registry's behalf, so that both see the changes in the same order.
-    changing: Mutex<()>,
-    chores: sync::Chores,
+    /// Held while a registry change is written to the catalog, so that the registry and the catalog apply changes in the same
+    /// order.
+    change_lock: Mutex<()>,
+    sync_tasks: sync::SyncTasks,
     is_leaving: AtomicBool,
-    /// The node's name belongs to another host, so this agent must not touch that node.
+    /// Another host has registered this node name, so this agent must not modify that catalog node.
     is_name_taken: AtomicBool,
-    /// Held during a heartbeat, which must not register the node again after it has left.
-    beating: Mutex<()>,
-    responses: Cache<link::Whole>,
-    names: Cache<Vec<u8>>,
+    /// Held during a heartbeat, so that a heartbeat cannot re-register the node after the agent has left.
+    heartbeat_lock: Mutex<()>,
+    http_cache: Cache<connection::BufferedResponse>,
+    dns_cache: Cache<Vec<u8>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -80,13 +81,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn spawn(work: impl FnOnce() + Send + 'static) {
-    if let Err(why) = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(work) {
-        tracing::warn!("cannot start a thread: {why}");
+    if let Err(error) = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(work) {
+        tracing::warn!("cannot start a thread: {error}");
     }
 }
 
-/// Runs the work on a new thread, unless too many threads hold a reference to `running`.
-fn spawn_one_of(running: &Arc<()>, work: impl FnOnce() + Send + 'static) {
+/// Runs `work` on a new thread, or drops it if `THREADS_MAX` threads are running. The reference count of `running` counts the
+/// threads.
+fn spawn_limited(running: &Arc<()>, work: impl FnOnce() + Send + 'static) {
     if Arc::strong_count(running) <= THREADS_MAX {
         let running = running.clone();
         spawn(move || {
@@ -96,91 +98,98 @@ fn spawn_one_of(running: &Arc<()>, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Replaces a file that only this user may read.
-fn store(path: &Path, bytes: &[u8]) -> Result<(), String> {
+/// Atomically and durably replaces a file, with mode 0600.
+fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), String> {
     let write = || {
-        let new = path.with_extension("new");
-        let mut file = private_file::create(&new)?;
+        let temp_path = path.with_extension("new");
+        let mut file = private_file::create(&temp_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        std::fs::rename(new, path)?;
+        std::fs::rename(temp_path, path)?;
         std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
     };
-    write().map_err(|why: std::io::Error| format!("cannot write {}: {why}; check data_dir", path.display()))
+    write()
+        .map_err(|error: std::io::Error| format!("cannot write {}: {error}; check data_dir", path.display()))
 }
 
-/// Reads the node's id from the file in which Consul keeps it, or draws one.
-fn node_id(data: &Path) -> Result<String, String> {
-    let path = data.join("node-id");
+/// Reads the node id from Consul's `node-id` file, or generates and saves a random id.
+fn load_node_id(data_dir: &Path) -> Result<String, String> {
+    let path = data_dir.join("node-id");
     if let Some(id) = std::fs::read_to_string(&path).ok().filter(|id| !id.trim().is_empty()) {
         return Ok(id.trim().into());
     }
-    let id = quorate_realms::catalog::uuid(
+    let id = quorate_realms::catalog::format_uuid(
         &(u128::from(drive::random()) << 64 | u128::from(drive::random())).to_be_bytes(),
     );
-    store(&path, id.as_bytes()).map(|()| id)
+    write_atomically(&path, id.as_bytes()).map(|()| id)
 }
 
-pub fn run(mut plan: Plan, reread: Reread) -> Result<(), String> {
+pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<(), String> {
     let mut signals =
-        signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(|why| why.to_string())?;
-    crate::tools::serve::allow_many_files();
-    let data = plan.data.display();
-    let directory = std::fs::create_dir_all(&plan.data).and_then(|()| std::fs::File::open(&plan.data));
-    let directory = directory.map_err(|why| format!("cannot open {data}: {why}; check data_dir"))?;
+        signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(|error| error.to_string())?;
+    crate::tools::serve::raise_file_limit();
+    let data_dir = config.data_dir.display();
+    let directory =
+        std::fs::create_dir_all(&config.data_dir).and_then(|()| std::fs::File::open(&config.data_dir));
+    let directory = directory.map_err(|error| format!("cannot open {data_dir}: {error}; check data_dir"))?;
     directory
         .try_lock()
-        .map_err(|_| format!("another agent is using {data}; stop it, or change data_dir"))?;
-    let path = plan.data.join(REGISTRY);
+        .map_err(|_| format!("another agent is using {data_dir}; stop it, or change data_dir"))?;
+    let path = config.data_dir.join(REGISTRY_FILE);
     let registry = match std::fs::read(&path) {
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
-        read => read.map_err(|why| why.to_string()).and_then(|bytes| Registry::load(&bytes, plan.scripts)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
+        result => result
+            .map_err(|error| error.to_string())
+            .and_then(|bytes| Registry::load(&bytes, config.allows_scripts)),
     };
-    let mut registry =
-        registry.map_err(|why| format!("{}: {why}; remove the file to start without it", path.display()))?;
-    registry.replace_files(std::mem::take(&mut plan.definitions));
-    let unable = |at| move |why| format!("cannot listen at {at}: {why}; check client_addr and ports");
-    let http = plan.http.map(|at| TcpListener::bind(at).map_err(unable(at))).transpose()?;
-    let names = plan.dns.map(|at| dns::bind(at).map_err(unable(at))).transpose()?;
+    let mut registry = registry
+        .map_err(|error| format!("{}: {error}; remove the file to start without it", path.display()))?;
+    registry.replace_files(std::mem::take(&mut config.definitions));
+    let listen_error =
+        |address| move |error| format!("cannot listen at {address}: {error}; check client_addr and ports");
+    let http =
+        config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
+    let dns_sockets =
+        config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
     let agent = Arc::new(Agent {
-        reread,
-        id: plan.id.clone().map_or_else(|| node_id(&plan.data), Ok)?,
+        reload_config,
+        id: config.id.clone().map_or_else(|| load_node_id(&config.data_dir), Ok)?,
         meta: Mutex::default(),
         default_token: SharedToken::default(),
         agent_token: SharedToken::default(),
-        servers: Servers::new(&plan),
+        servers: ServerPool::new(&config),
         registry: registry.into(),
-        changing: Mutex::default(),
-        chores: sync::Chores::default(),
+        change_lock: Mutex::default(),
+        sync_tasks: sync::SyncTasks::default(),
         is_leaving: false.into(),
         is_name_taken: false.into(),
-        beating: Mutex::default(),
-        responses: Cache::default(),
-        names: Cache::default(),
-        plan,
+        heartbeat_lock: Mutex::default(),
+        http_cache: Cache::default(),
+        dns_cache: Cache::default(),
+        config,
     });
-    agent.adopt(&agent.plan);
-    // Clients wait in the listen queue meanwhile, so that their first requests find the node in the catalog.
-    let mut presence = presence::Presence::default();
-    presence.round(&agent);
-    agent.start(move |agent| presence.keep(agent));
-    agent.start(|agent| sync::repair(agent));
-    agent.start(sync::probe);
+    agent.apply_config(&agent.config);
+    // Send the first heartbeat before accepting clients, so that their first requests find the node in the catalog.
+    let mut heartbeat = heartbeat::Heartbeater::default();
+    heartbeat.tick(&agent);
+    agent.spawn_task(move |agent| heartbeat.run(agent));
+    agent.spawn_task(|agent| sync::run_anti_entropy(agent));
+    agent.spawn_task(sync::run_probes);
     if let Some(listener) = http {
-        agent.start(move |agent| agent.accept(&listener, http::serve));
+        agent.spawn_task(move |agent| agent.accept(&listener, http::serve));
     }
-    if let Some((socket, listener)) = names {
-        agent.start(move |agent| dns::serve_datagrams(agent, socket));
-        agent.start(move |agent| agent.accept(&listener, dns::serve_stream));
+    if let Some((socket, listener)) = dns_sockets {
+        agent.spawn_task(move |agent| dns::serve_datagrams(agent, socket));
+        agent.spawn_task(move |agent| agent.accept(&listener, dns::serve_stream));
     }
-    tracing::info!("the client agent of node {} is running", agent.plan.name);
+    tracing::info!("the client agent of node {} is running", agent.config.name);
     for signal in signals.forever() {
         match signal {
             SIGHUP => agent
                 .reload()
-                .unwrap_or_else(|why| tracing::error!("the configuration stays as it was: {why}")),
-            SIGINT if !agent.plan.leaves_on_interrupt => break,
-            SIGTERM if !agent.plan.leaves_on_terminate => break,
+                .unwrap_or_else(|error| tracing::error!("the configuration stays as it was: {error}")),
+            SIGINT if !agent.config.leaves_on_interrupt => break,
+            SIGTERM if !agent.config.leaves_on_terminate => break,
             _ => return agent.leave(),
         }
     }
@@ -188,7 +197,7 @@ pub fn run(mut plan: Plan, reread: Reread) -> Result<(), String> {
 }
 
 impl Agent {
-    fn start(self: &Arc<Agent>, work: impl FnOnce(&Arc<Agent>) + Send + 'static) {
+    fn spawn_task(self: &Arc<Agent>, work: impl FnOnce(&Arc<Agent>) + Send + 'static) {
         let agent = self.clone();
         spawn(move || work(&agent));
     }
@@ -205,10 +214,10 @@ impl Agent {
             match stream {
                 Ok(stream) => {
                     let connection = connections.add(stream);
-                    spawn_one_of(&running, move || drop(serve(&agent, &connection)));
+                    spawn_limited(&running, move || drop(serve(&agent, &connection)));
                 }
-                Err(why) => {
-                    tracing::warn!("cannot take a connection: {why}");
+                Err(error) => {
+                    tracing::warn!("cannot take a connection: {error}");
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
@@ -216,30 +225,30 @@ impl Agent {
     }
 
     /// Applies the settings that a reload can change, apart from the registrations.
-    fn adopt(&self, plan: &Plan) {
-        self.default_token.set(&plan.default_token);
-        self.agent_token.set(&plan.agent_token);
-        lock(&self.meta).clone_from(&plan.meta);
+    fn apply_config(&self, config: &AgentConfig) {
+        self.default_token.set(&config.default_token);
+        self.agent_token.set(&config.agent_token);
+        lock(&self.meta).clone_from(&config.meta);
     }
 
     fn reload(&self) -> Result<(), String> {
-        let plan = (self.reread)()?;
-        self.adopt(&plan);
-        let changing = lock(&self.changing);
-        lock(&self.registry).replace_files(plan.definitions);
+        let config = (self.reload_config)()?;
+        self.apply_config(&config);
+        let change_lock = lock(&self.change_lock);
+        lock(&self.registry).replace_files(config.definitions);
         tracing::info!("the configuration was read again: services, checks, tokens and node_meta apply now");
-        sync::once(self, &changing);
+        sync::reconcile(self, &change_lock);
         self.save()
     }
 
-    /// Call this while `changing` is held.
+    /// Writes the registry to disk. The caller must hold `change_lock`.
     fn save(&self) -> Result<(), String> {
         let bytes = lock(&self.registry).save();
-        store(&self.plan.data.join(REGISTRY), &bytes)
+        write_atomically(&self.config.data_dir.join(REGISTRY_FILE), &bytes)
     }
 
-    /// The token of the agent's own calls.
-    fn own_token(&self) -> String {
+    /// Returns the token for the agent's own requests, which is the agent token or else the default token.
+    fn internal_token(&self) -> String {
         Some(self.agent_token.get())
             .filter(|token| !token.is_empty())
             .unwrap_or_else(|| self.default_token.get())

@@ -1,177 +1,196 @@
-//! The servers that an agent knows. It uses one of them until that one fails.
+//! The servers known to an agent. The agent keeps using one server until that server fails.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quorate_doors::consul::local::{AGENT, NO_LEADER};
+use quorate_doors::consul::local::{AGENT_HEADER, NO_LEADER};
 use quorate_wire::http1::{put_body, put_header};
 use rustls::ClientConfig;
 
-use super::link::{GivesUp, Link, Whole, is_over};
-use super::{Plan, lock};
+use super::connection::{AbortCheck, BufferedResponse, Connection, is_closed};
+use super::{AgentConfig, lock};
 
 /// The maximum number of idle connections to one server.
 const IDLE_MAX: usize = 16;
-/// The limits on the attempts of one request: their number, and the time before it returns to a server that has failed.
+/// The maximum number of attempts per request.
 const ATTEMPTS_MAX: usize = 16;
+/// How long a request avoids a server after a failed attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct Server {
     pub host: String,
     pub port: u16,
-    /// Its DNS port, or 0 while that is unknown.
-    pub dns: AtomicU16,
-    /// It has shown that it belongs to another datacenter.
-    pub is_foreign: AtomicBool,
-    /// How often it has been abandoned. Requests that wait for it give up when this changes.
+    /// The server's DNS port, or 0 if unknown.
+    pub dns_port: AtomicU16,
+    /// The last probe did not report this agent's datacenter, so requests skip this server.
+    pub is_other_datacenter: AtomicBool,
+    /// How often the server has been marked as failed. Requests in flight abort when this count changes.
     failures: AtomicU64,
-    idle: Mutex<Vec<Link>>,
-    /// The connection for probes and heartbeats. Clients cannot take it, so it works even if they exhaust the server's limit.
-    own: Mutex<Vec<Link>>,
+    idle: Mutex<Vec<Connection>>,
+    /// A dedicated connection for probes and heartbeats, so that they work even if clients exhaust the server's connection limit.
+    control_conn: Mutex<Vec<Connection>>,
 }
 
-/// A request, ready to be sent.
+/// An encoded HTTP request.
 pub struct Request {
     bytes: Vec<u8>,
-    /// Repeating it does no harm.
-    pub is_repeatable: bool,
-    pub is_endless: bool,
+    /// The request is safe to retry.
+    pub is_idempotent: bool,
+    pub is_streaming: bool,
 }
 
 /// A response, with its connection if more chunks of the body will follow.
-pub type Response = (Whole, Option<Link>);
+pub type Response = (BufferedResponse, Option<Connection>);
 
 pub enum Failure {
-    /// No server has executed the request, or it does not matter if one has.
+    /// No server responded. The request either was not executed or is idempotent.
     Unreachable,
-    /// A server may have executed it.
+    /// A server may have executed the request.
     Unknown(io::Error),
 }
 
-pub struct Servers {
+pub struct ServerPool {
     /// In the order in which they are tried.
-    all: Mutex<Vec<Arc<Server>>>,
+    servers: Mutex<Vec<Arc<Server>>>,
     /// The last probes have reached no server, so requests fail at once.
-    pub are_gone: AtomicBool,
+    pub all_unreachable: AtomicBool,
     node: String,
     tls: Option<(Arc<ClientConfig>, String)>,
 }
 
-impl Servers {
-    pub fn new(plan: &Plan) -> Servers {
+impl ServerPool {
+    pub fn new(agent_config: &AgentConfig) -> ServerPool {
         // Consul's server certificates have this name.
-        let tls = plan.tls.clone().map(|config| (config, format!("server.{}.consul", plan.datacenter)));
-        let servers = Servers { all: Mutex::default(), are_gone: false.into(), node: plan.name.clone(), tls };
-        plan.servers.iter().for_each(|(host, port)| drop(servers.add(host, *port)));
-        // The agents of a cluster spread over its servers.
-        lock(&servers.all).sort_by_cached_key(|_| quorate_drive::random());
+        let tls = agent_config
+            .tls
+            .clone()
+            .map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
+        let servers = ServerPool {
+            servers: Mutex::default(),
+            all_unreachable: false.into(),
+            node: agent_config.name.clone(),
+            tls,
+        };
+        agent_config.servers.iter().for_each(|(host, port)| drop(servers.add(host, *port)));
+        // Shuffle the list to spread the cluster's agents across its servers.
+        lock(&servers.servers).sort_by_cached_key(|_| quorate_drive::random());
         servers
     }
 
     pub fn add(&self, host: &str, port: u16) -> Arc<Server> {
-        let mut all = lock(&self.all);
-        let known = all.iter().find(|server| (&*server.host, server.port) == (host, port)).cloned();
-        known.unwrap_or_else(|| {
-            all.push(Arc::new(Server { host: host.into(), port, ..Server::default() }));
-            all[all.len() - 1].clone()
+        let mut servers = lock(&self.servers);
+        let existing = servers.iter().find(|server| (&*server.host, server.port) == (host, port)).cloned();
+        existing.unwrap_or_else(|| {
+            servers.push(Arc::new(Server { host: host.into(), port, ..Server::default() }));
+            servers[servers.len() - 1].clone()
         })
     }
 
-    pub fn in_order(&self) -> Vec<Arc<Server>> {
-        lock(&self.all).clone()
+    pub fn by_priority(&self) -> Vec<Arc<Server>> {
+        lock(&self.servers).clone()
     }
 
-    /// Makes this server the last choice.
-    fn postpone(&self, server: &Arc<Server>) {
-        lock(&self.all).sort_by_key(|other| Arc::ptr_eq(other, server));
+    /// Moves the server to the end of the list and closes its idle connections.
+    fn deprioritize(&self, server: &Arc<Server>) {
+        lock(&self.servers).sort_by_key(|other| Arc::ptr_eq(other, server));
         lock(&server.idle).clear();
     }
 
-    /// Also interrupts the requests that wait for it.
-    pub fn abandon(&self, server: &Arc<Server>) {
-        self.postpone(server);
+    /// Deprioritizes the server and aborts the requests in flight to it.
+    pub fn mark_failed(&self, server: &Arc<Server>) {
+        self.deprioritize(server);
         server.failures.fetch_add(1, Relaxed);
     }
 
-    /// `line` is the method and the target, and `headers` has whole lines.
-    pub fn request(&self, line: &str, headers: &[u8], token: &str, body: &[u8]) -> Request {
+    /// Encodes a request. `line` holds the method and the target, and `headers` holds complete header lines.
+    pub fn build_request(&self, line: &str, headers: &[u8], token: &str, body: &[u8]) -> Request {
         let mut bytes = format!("{line} HTTP/1.1\r\nHost: consul\r\n").into_bytes();
-        put_header(&mut bytes, AGENT, self.node.as_bytes());
+        put_header(&mut bytes, AGENT_HEADER, self.node.as_bytes());
         if !token.is_empty() {
             // A token may come from a decoded parameter, so it could contain a line break.
             put_header(&mut bytes, "X-Consul-Token", token.replace(char::is_control, "?").as_bytes());
         }
         bytes.extend_from_slice(headers);
         put_body(&mut bytes, body);
-        Request { bytes, is_repeatable: true, is_endless: false }
+        Request { bytes, is_idempotent: true, is_streaming: false }
     }
 
-    /// Sends a request to one server. The flag of an error says whether the server may have received it.
-    fn ask_one(
+    /// Sends a request to one server. The flag in an error is true if the server may have received the request.
+    fn send_to(
         &self,
         server: &Server,
-        pool: &Mutex<Vec<Link>>,
+        pool: &Mutex<Vec<Connection>>,
         request: &Request,
-        gives_up: GivesUp<'_>,
+        should_abort: AbortCheck<'_>,
     ) -> Result<Response, (io::Error, bool)> {
         let failures = server.failures.load(Relaxed);
-        let idle = std::iter::from_fn(|| lock(pool).pop()).find(|link| !is_over(link.stream(), true));
-        let mut link = idle
-            .map_or_else(|| Link::dial(&server.host, server.port, self.tls.as_ref()), Ok)
-            .map_err(|why| (why, false))?;
-        let gives_up = || gives_up() || server.failures.load(Relaxed) != failures;
-        let (whole, has_more) =
-            link.exchange(&request.bytes, request.is_endless, &gives_up).map_err(|why| (why, true))?;
+        let idle = std::iter::from_fn(|| lock(pool).pop()).find(|conn| !is_closed(conn.stream(), true));
+        let mut conn = idle
+            .map_or_else(|| Connection::dial(&server.host, server.port, self.tls.as_ref()), Ok)
+            .map_err(|error| (error, false))?;
+        let should_abort = || should_abort() || server.failures.load(Relaxed) != failures;
+        let (response, has_more) = conn
+            .exchange(&request.bytes, request.is_streaming, &should_abort)
+            .map_err(|error| (error, true))?;
         if has_more {
-            return Ok((whole, Some(link)));
+            return Ok((response, Some(conn)));
         }
         let mut idle = lock(pool);
         if idle.len() < IDLE_MAX {
-            idle.push(link);
+            idle.push(conn);
         }
-        Ok((whole, None))
+        Ok((response, None))
     }
 
-    /// Sends a request of the agent's own to this server.
-    pub fn ask_within(&self, server: &Server, request: &Request, patience: Duration) -> io::Result<Whole> {
-        let end = Instant::now() + patience;
-        self.ask_one(server, &server.own, request, &|| Instant::now() > end)
-            .map(|(whole, _)| whole)
-            .map_err(|(why, _)| why)
+    /// Sends an internal request over the server's control connection.
+    pub fn send_with_timeout(
+        &self,
+        server: &Server,
+        request: &Request,
+        timeout: Duration,
+    ) -> io::Result<BufferedResponse> {
+        let deadline = Instant::now() + timeout;
+        self.send_to(server, &server.control_conn, request, &|| Instant::now() > deadline)
+            .map(|(response, _)| response)
+            .map_err(|(error, _)| error)
     }
 
-    /// Sends a request to the current server, and to the others if that is safe.
-    pub fn ask(&self, request: &Request, gives_up: GivesUp<'_>) -> Result<Response, Failure> {
+    /// Sends a request to the current server, and fails over to other servers if a retry is safe.
+    pub fn send(&self, request: &Request, should_abort: AbortCheck<'_>) -> Result<Response, Failure> {
         let mut tried: Vec<(Arc<Server>, Instant)> = Vec::new();
-        for _ in (0..ATTEMPTS_MAX).take_while(|_| !self.are_gone.load(Relaxed)) {
-            // A blocking query may outlast the failure and the return of every server.
-            tried.retain(|(_, at)| at.elapsed() < RETRY_AFTER);
-            let is_open = |server: &Arc<Server>| {
-                !server.is_foreign.load(Relaxed) && !tried.iter().any(|(other, _)| Arc::ptr_eq(server, other))
+        for _ in (0..ATTEMPTS_MAX).take_while(|_| !self.all_unreachable.load(Relaxed)) {
+            // Forget old attempts, because every server may fail and recover during one blocking query.
+            tried.retain(|(_, tried_at)| tried_at.elapsed() < RETRY_AFTER);
+            let is_candidate = |server: &Arc<Server>| {
+                !server.is_other_datacenter.load(Relaxed)
+                    && !tried.iter().any(|(other, _)| Arc::ptr_eq(server, other))
             };
-            let Some(server) = self.in_order().into_iter().find(is_open) else { break };
+            let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
             let failures = server.failures.load(Relaxed);
-            match self.ask_one(&server, &server.idle, request, gives_up) {
-                // The others still have a leader if this server has been abandoned meanwhile.
-                Ok((whole, _)) if whole.says(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
+            match self.send_to(&server, &server.idle, request, should_abort) {
+                // The heartbeat has marked this server as failed in the meantime, so another server may have a leader.
+                Ok((response, _))
+                    if response.is_error(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
                 Ok(response) => return Ok(response),
-                Err((why, true)) if !request.is_repeatable || gives_up() => {
-                    return Err(Failure::Unknown(why));
+                Err((error, true)) if !request.is_idempotent || should_abort() => {
+                    return Err(Failure::Unknown(error));
                 }
                 Err((_, true)) => {}
-                Err((_, false)) => self.postpone(&server),
+                Err((_, false)) => self.deprioritize(&server),
             }
             tried.push((server, Instant::now()));
         }
         Err(Failure::Unreachable)
     }
 
-    /// Like `ask`, for a request of the agent's own.
-    pub fn call(&self, line: &str, token: &str, body: &[u8]) -> Option<Whole> {
-        let end = Instant::now() + Duration::from_secs(10);
-        self.ask(&self.request(line, &[], token, body), &|| Instant::now() > end).ok().map(|(whole, _)| whole)
+    /// Like `send`, for an internal request, with a timeout of 10 s.
+    pub fn call(&self, line: &str, token: &str, body: &[u8]) -> Option<BufferedResponse> {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        self.send(&self.build_request(line, &[], token, body), &|| Instant::now() > deadline)
+            .ok()
+            .map(|(response, _)| response)
     }
 }

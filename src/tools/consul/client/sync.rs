@@ -1,4 +1,4 @@
-//! Runs the host's checks, and keeps the catalog in line with the host's registrations (Consul's anti-entropy).
+//! Runs the host's checks, and syncs the host's registrations to the catalog (Consul's anti-entropy).
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -10,124 +10,128 @@ use serde_json::Value;
 
 use super::{Agent, lock};
 
-/// The interval of comparisons with the catalog. It is shorter than the least `DeregisterCriticalServiceAfter`, so the agent sees
-/// that a service is critical before the servers remove it.
-const INTERVAL: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_secs(2);
+/// The interval between reconciliations with the catalog. It is shorter than the minimum `DeregisterCriticalServiceAfter`, so the
+/// agent sees that a service is critical before the servers remove it.
+const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 const PROBE_TICK: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Chore {
+enum SyncTask {
     #[default]
     None,
     /// Send the results of probes.
     Report,
-    /// Compare with the catalog, and then report.
-    Compare,
+    /// Reconcile the registry with the catalog, then send the results of probes.
+    Reconcile,
 }
 
-/// The work that waits for the repairing thread.
+/// The pending task of the anti-entropy thread. `Reconcile` supersedes `Report`.
 #[derive(Default)]
-pub struct Chores(Mutex<Chore>, Condvar);
+pub struct SyncTasks(Mutex<SyncTask>, Condvar);
 
-impl Chores {
-    pub fn compare_soon(&self) {
-        self.add(Chore::Compare);
+impl SyncTasks {
+    pub fn schedule_reconcile(&self) {
+        self.add(SyncTask::Reconcile);
     }
 
-    fn add(&self, chore: Chore) {
+    fn add(&self, task: SyncTask) {
         let mut next = lock(&self.0);
-        *next = chore.max(*next);
+        *next = task.max(*next);
         self.1.notify_one();
     }
 
-    fn take(&self, until: Instant) -> Chore {
-        let left = until.saturating_duration_since(Instant::now());
-        let waited = self.1.wait_timeout_while(lock(&self.0), left, |next| *next == Chore::None);
-        let chore = std::mem::take(&mut *waited.expect("no thread panics while holding the lock").0);
-        if Instant::now() >= until { Chore::Compare } else { chore }
+    fn take(&self, deadline: Instant) -> SyncTask {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let wait_result = self.1.wait_timeout_while(lock(&self.0), remaining, |next| *next == SyncTask::None);
+        let task = std::mem::take(&mut *wait_result.expect("no thread panics while holding the lock").0);
+        if Instant::now() >= deadline { SyncTask::Reconcile } else { task }
     }
 }
 
-pub fn probe(agent: &Arc<Agent>) {
+pub fn run_probes(agent: &Arc<Agent>) {
     let shared = agent.clone();
-    let done = move |number, status, output: String| {
-        if lock(&shared.registry).on_probed(drive::now(), number, status, &output) {
-            shared.chores.add(Chore::Report);
+    let on_done = move |probe_id, status, output: String| {
+        if lock(&shared.registry).on_probe_result(drive::now(), probe_id, status, &output) {
+            shared.sync_tasks.add(SyncTask::Report);
         }
     };
     loop {
-        let due = lock(&agent.registry).due_probes(drive::now(), done.clone());
-        due.into_iter().for_each(drive::probe);
+        let probes = lock(&agent.registry).due_probes(drive::now(), on_done.clone());
+        probes.into_iter().for_each(drive::probe);
         std::thread::sleep(PROBE_TICK);
     }
 }
 
-pub fn repair(agent: &Agent) {
-    let mut due = Instant::now();
+pub fn run_anti_entropy(agent: &Agent) {
+    let mut next_sync = Instant::now();
     loop {
-        let chore = agent.chores.take(due);
-        let changing = lock(&agent.changing);
-        match if chore == Chore::Compare { once(agent, &changing) } else { report(agent) } {
-            None => due = Instant::now() + AGAIN,
-            Some(()) if chore == Chore::Compare => due = Instant::now() + INTERVAL,
+        let task = agent.sync_tasks.take(next_sync);
+        let change_lock = lock(&agent.change_lock);
+        match if task == SyncTask::Reconcile { reconcile(agent, &change_lock) } else { report(agent) } {
+            None => next_sync = Instant::now() + RETRY_DELAY,
+            Some(()) if task == SyncTask::Reconcile => next_sync = Instant::now() + SYNC_INTERVAL,
             Some(()) => {}
         }
     }
 }
 
-/// Compares with the catalog and repairs it. Returns `None` if no server has done its part.
-pub fn once(agent: &Agent, _changing: &MutexGuard<'_, ()>) -> Option<()> {
+/// Compares the registry with the catalog and repairs the differences. Returns `None` if a server request failed and a retry is
+/// needed.
+pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()> {
     if agent.is_leaving.load(Relaxed) || agent.is_name_taken.load(Relaxed) {
         return Some(());
     }
     let read = |line| {
-        let whole = agent.servers.call(line, &agent.own_token(), b"").filter(|whole| whole.status == 200)?;
-        serde_json::from_slice::<Value>(&without_deep_values(&whole.body)).ok()
+        let response = agent
+            .servers
+            .call(line, &agent.internal_token(), b"")
+            .filter(|response| response.status == 200)?;
+        serde_json::from_slice::<Value>(&without_deep_values(&response.body)).ok()
     };
     let (services, checks) = (read("GET /v1/agent/services")?, read("GET /v1/agent/checks")?);
     let mut registry = lock(&agent.registry);
     let before = registry.save();
-    let calls = registry.repairs(&agent.plan.name, &services, &checks);
+    let calls = registry.reconcile(&agent.config.name, &services, &checks);
     let has_changed = registry.save() != before;
     drop(registry);
     if has_changed {
-        agent.save().unwrap_or_else(|why| tracing::error!("{why}"));
+        agent.save().unwrap_or_else(|error| tracing::error!("{error}"));
     }
     send(agent, calls)?;
     report(agent)
 }
 
 fn report(agent: &Agent) -> Option<()> {
-    let calls = lock(&agent.registry).results();
+    let calls = lock(&agent.registry).take_updates();
     send(agent, calls)
 }
 
 fn send(agent: &Agent, calls: Vec<Call>) -> Option<()> {
     if agent.is_name_taken.load(Relaxed) {
-        lock(&agent.registry).doubt();
+        lock(&agent.registry).mark_unsynced();
         return None;
     }
-    let mut all_done = Some(());
+    let mut result = Some(());
     for Call { path, token, body } in calls {
         let token = match token {
             Some(token) if token.is_empty() => agent.default_token.get(),
-            token => token.unwrap_or_else(|| agent.own_token()),
+            token => token.unwrap_or_else(|| agent.internal_token()),
         };
-        let whole = agent.servers.call(&format!("PUT {path}"), &token, body.to_string().as_bytes());
-        if let Some(whole) = whole.as_ref().filter(|whole| whole.status != 200) {
+        let response = agent.servers.call(&format!("PUT {path}"), &token, body.to_string().as_bytes());
+        if let Some(response) = response.as_ref().filter(|response| response.status != 200) {
             tracing::warn!(
                 "PUT {path} has failed with {}: {}",
-                whole.status,
-                String::from_utf8_lossy(&whole.body)
+                response.status,
+                String::from_utf8_lossy(&response.body)
             );
         }
         // One registration that the servers reject must not hold up the others.
-        if whole.as_ref().is_none_or(|whole| whole.status >= 500) {
-            lock(&agent.registry).doubt();
-            all_done = None;
+        if response.as_ref().is_none_or(|response| response.status >= 500) {
+            lock(&agent.registry).mark_unsynced();
+            result = None;
         }
-        whole?;
+        response?;
     }
-    all_done
+    result
 }

@@ -5,15 +5,15 @@ use quorate_wire::hcl;
 use super::super::raw_settings::{RawSettings, read};
 use super::*;
 
-fn plan(flags: &[&str], file: &str) -> Result<Plan, String> {
+fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan, String> {
     let mut settings = Settings::default();
     let mut raw = RawSettings::default();
     raw.add(&hcl::parse(file).unwrap(), "");
     let mut warnings = raw.apply(&mut settings)?;
     let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let raw = read(&flags).map_err(|why| format!("{why:?}"))?;
+    let raw = read(&flags).map_err(|error| format!("{error:?}"))?;
     warnings.extend(raw.apply(&mut settings)?);
-    let mut plan = settings.plan(config::Args::default(), 2)?;
+    let mut plan = settings.into_plan(config::Args::default(), 2)?;
     plan.warnings.splice(..0, warnings);
     Ok(plan)
 }
@@ -33,14 +33,19 @@ fn an_agents_file_becomes_a_configuration() {
             ui_config { enabled = true }
             colour = "red"
         "#;
-    let plan = plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
-    assert_eq!(plan.at, Some(Place::Tcp("127.0.0.1:7".parse().unwrap())), "a flag counts more than a file");
+    let plan = build_plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
+    assert_eq!(
+        plan.endpoint,
+        Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())),
+        "a flag counts more than a file"
+    );
     assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
-    assert_eq!((plan.config.log, &plan.config.data), (tracing::Level::ERROR, &PathBuf::from("/d")));
+    assert_eq!((plan.config.log, &plan.config.data_dir), (tracing::Level::ERROR, &PathBuf::from("/d")));
     let consul = &plan.config.doors.consul;
     assert_eq!((consul.name.as_deref(), &*consul.secrets.management), (Some("one"), "root"));
-    let all: Vec<_> = plan.definitions.iter().map(|one| (one.path, &*one.token)).collect();
-    assert_eq!(all, [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]);
+    let registrations: Vec<_> =
+        plan.definitions.iter().map(|definition| (definition.path, &*definition.token)).collect();
+    assert_eq!(registrations, [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]);
     assert_eq!(plan.definitions[0].body["check"]["interval"], "1s");
     assert_eq!(
         plan.warnings,
@@ -49,41 +54,47 @@ fn an_agents_file_becomes_a_configuration() {
 }
 
 #[test]
-fn several_servers_know_each_other_by_name() {
+fn servers_derive_node_and_cluster_ids_from_the_member_list() {
     let members = "-members=2=10.0.0.2:8300,1=10.0.0.1:8300";
     let flags = ["-server", "-data-dir=d", "-peer-secret=s", members, "-bind"];
-    let on = |at: &str| plan(&[&flags[..], &[at][..]].concat(), "").unwrap().config;
-    let (one, two) = (on("10.0.0.1"), on("10.0.0.2"));
-    assert_eq!((one.node.0, two.node.0, one.cluster), (1, 2, two.cluster));
-    assert!(one.cluster.is_some());
+    let config_for = |address: &str| build_plan(&[&flags[..], &[address][..]].concat(), "").unwrap().config;
+    let (first, second) = (config_for("10.0.0.1"), config_for("10.0.0.2"));
+    assert_eq!((first.node.0, second.node.0, first.cluster), (1, 2, second.cluster));
+    assert!(first.cluster.is_some());
 }
 
 #[test]
 fn https_is_served_with_the_certificates_that_consul_had() {
     let https = |file: &str| {
-        let plan = plan(&["-dev"], &format!("ports {{ https = 8501 }}\n{file}")).unwrap();
-        let at = plan.config.listen.iter().find(|(by, _)| *by == IN_TLS).map(|(_, at)| at.port());
-        assert_eq!((at, &plan.warnings[..]), (Some(8501), &[][..]));
-        let paths = plan.config.by_host.unwrap().clients.unwrap();
+        let plan = build_plan(&["-dev"], &format!("ports {{ https = 8501 }}\n{file}")).unwrap();
+        let address = plan
+            .config
+            .listen
+            .iter()
+            .find(|(listener, _)| *listener == TLS_LISTENER)
+            .map(|(_, address)| address.port());
+        assert_eq!((address, &plan.warnings[..]), (Some(8501), &[][..]));
+        let paths = plan.config.host_tls.unwrap().clients.unwrap();
         let [cert, key] = [&paths.cert, &paths.key].map(|file| file.display().to_string());
-        (cert, key, paths.ca.map(|ca| ca.display().to_string()), paths.is_strict)
+        (cert, key, paths.ca.map(|ca| ca.display().to_string()), paths.tls13_only)
     };
     let files = "cert_file = \"c\", key_file = \"k\", ca_file = \"a\", verify_outgoing = true";
-    let wanted = |cert: &str, ca: Option<&str>, is_strict| {
-        (cert.to_string(), "k".to_string(), ca.map(str::to_owned), is_strict)
+    let expected = |cert: &str, ca: Option<&str>, tls13_only| {
+        (cert.to_string(), "k".to_string(), ca.map(str::to_owned), tls13_only)
     };
-    assert_eq!(https(files), wanted("c", None, false));
-    assert_eq!(https(&format!("{files}, verify_incoming_https = true")), wanted("c", Some("a"), false));
-    let within = |more: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {more} }}");
-    assert_eq!(https(&within("grpc { use_auto_cert = true }")), wanted("c", Some("a"), false));
-    let own = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
-    assert_eq!(https(&within(own)), wanted("own", None, true));
-    let twice = format!("tls {{ defaults {{ {files} }} }}\ntls {{ {own} }}");
-    assert_eq!(https(&twice), wanted("own", None, true));
+    assert_eq!(https(files), expected("c", None, false));
+    assert_eq!(https(&format!("{files}, verify_incoming_https = true")), expected("c", Some("a"), false));
+    let with_defaults =
+        |extra: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {extra} }}");
+    assert_eq!(https(&with_defaults("grpc { use_auto_cert = true }")), expected("c", Some("a"), false));
+    let https_block = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
+    assert_eq!(https(&with_defaults(https_block)), expected("own", None, true));
+    let two_blocks = format!("tls {{ defaults {{ {files} }} }}\ntls {{ {https_block} }}");
+    assert_eq!(https(&two_blocks), expected("own", None, true));
 }
 
 #[test]
-fn invalid_settings_are_refused_with_a_remedy() {
+fn invalid_settings_are_rejected_with_a_hint() {
     for (flags, file, remedy) in [
         (&["-dev", "-node-id=1"][..], "", "UUID"),
         (&["-dev", "-datacenters=far"], "", "NAME=HOST:PORT"),
@@ -106,11 +117,11 @@ fn invalid_settings_are_refused_with_a_remedy() {
         (&["-dev", "-http-port=-1"], "service { name = \"web\" }", "enable it"),
         (&["-dev", "-colour=red"], "", "-help"),
     ] {
-        let why = plan(flags, file).map(|plan| plan.at).unwrap_err();
-        assert!(why.contains(remedy), "{flags:?} {file}: {why}");
+        let error = build_plan(flags, file).map(|plan| plan.endpoint).unwrap_err();
+        assert!(error.contains(remedy), "{flags:?} {file}: {error}");
     }
-    let dev = plan(&["-dev", "-ui"], "").unwrap();
-    assert!(dev.forgets && dev.at == Some(Place::Tcp("127.0.0.1:8500".parse().unwrap())));
+    let dev = build_plan(&["-dev", "-ui"], "").unwrap();
+    assert!(dev.is_ephemeral && dev.endpoint == Some(Endpoint::Tcp("127.0.0.1:8500".parse().unwrap())));
 }
 
 #[test]
@@ -120,6 +131,6 @@ fn a_restriction_that_cannot_be_enforced_is_rejected() {
         r#"http_config { allow_write_http_from = ["10.0.0.0/8"] }"#,
         "acl { enable_key_list_policy = true }",
     ] {
-        assert!(plan(&[], file).is_err_and(|error| error.contains("is refused")), "{file}");
+        assert!(build_plan(&[], file).is_err_and(|error| error.contains("is refused")), "{file}");
     }
 }

@@ -4,49 +4,49 @@ use std::net::SocketAddr;
 
 use super::*;
 
-fn planned(flags: &[&str]) -> Result<Plan, String> {
-    planned_with(flags, config::Args::default())
+fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
+    build_plan_with(flags, config::Args::default())
 }
 
-fn planned_with(flags: &[&str], more: config::Args) -> Result<Plan, String> {
+fn build_plan_with(flags: &[&str], extra_args: config::Args) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
     let raw = crate::tools::etcd::raw_settings::read(&args, &[], |_| unreachable!())
-        .map_err(|stop| format!("{stop:?}"))?;
-    let (settings, _) = crate::tools::etcd::set(raw)?;
-    settings.plan(more, 2)
+        .map_err(|exit| format!("{exit:?}"))?;
+    let (settings, _) = crate::tools::etcd::apply_settings(raw)?;
+    settings.into_plan(extra_args, 2)
 }
 
 #[test]
 fn the_default_is_one_node_on_loopback() {
-    let plan = planned(&[]).unwrap();
+    let plan = build_plan(&[]).unwrap();
     let config = &plan.config;
-    assert_eq!((config.node, config.data.to_str()), (NodeId(1), Some("default.etcd")));
+    assert_eq!((config.node, config.data_dir.to_str()), (NodeId(1), Some("default.etcd")));
     assert_eq!(config.members, [(NodeId(1), "localhost:2380".to_owned())]);
-    let listen = [(etcd::CALLS_CLEAR, 2379), (Listener::PEERS, 2380)];
+    let listen = [(etcd::CLIENT_PLAIN_LISTENER, 2379), (Listener::PEERS, 2380)];
     assert_eq!(config.listen, listen.map(|(door, port)| (door, SocketAddr::from(([127, 0, 0, 1], port)))));
-    assert!(config.admin.is_none() && config.by_host.is_none() && !config.kv_compacts);
-    assert_eq!(config.doors.etcd.url.as_deref(), Some("http://localhost:2379"));
-    assert!(plan.warnings.is_empty() && plan.others.is_empty() && !plan.joins);
+    assert!(config.admin.is_none() && config.host_tls.is_none() && !config.kv_compacts);
+    assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("http://localhost:2379"));
+    assert!(plan.warnings.is_empty() && plan.peer_urls.is_empty() && !plan.is_joining);
 }
 
 #[test]
 fn all_founders_derive_the_same_cluster() {
-    let all =
+    let member_lists =
         ["b=http://b.example:2380,a=http://10.0.0.1:2380", "a=http://10.0.0.1:2380,b=http://b.example:2380"];
-    let of = |name: &str, url: &str, cluster: &str| {
+    let plan_for = |name: &str, url: &str, cluster: &str| {
         let flags = [
             format!("--name={name}"),
             format!("--initial-advertise-peer-urls={url}"),
             format!("--initial-cluster={cluster}"),
         ];
-        planned(&flags.each_ref().map(String::as_str)).unwrap()
+        build_plan(&flags.each_ref().map(String::as_str)).unwrap()
     };
-    let a = of("a", "http://10.0.0.1:2380", all[0]);
-    let b = of("b", "http://b.example:2380", all[1]);
+    let a = plan_for("a", "http://10.0.0.1:2380", member_lists[0]);
+    let b = plan_for("b", "http://b.example:2380", member_lists[1]);
     assert_eq!((a.config.node, b.config.node), (NodeId(1), NodeId(2)));
     assert_eq!((&a.config.members, a.config.cluster), (&b.config.members, b.config.cluster));
     assert_eq!(a.config.members[1].1, "b.example:2380");
-    assert_eq!(b.others, ["http://10.0.0.1:2380".parse().unwrap()]);
+    assert_eq!(b.peer_urls, ["http://10.0.0.1:2380".parse().unwrap()]);
 }
 
 #[test]
@@ -58,27 +58,36 @@ fn each_url_determines_whether_its_port_uses_tls() {
         "--key-file=k",
         "--listen-metrics-urls=http://127.0.0.1:3,https://127.0.0.1:4",
     ];
-    let config = planned(&flags).unwrap().config;
+    let config = build_plan(&flags).unwrap().config;
     let doors: Vec<Listener> = config.listen.iter().map(|(door, _)| *door).collect();
-    assert_eq!(doors, [etcd::CALLS, etcd::CALLS_CLEAR, etcd::PAGES_CLEAR, etcd::PAGES, Listener::PEERS]);
-    assert_eq!(config.doors.etcd.url.as_deref(), Some("https://127.0.0.1:1,https://a.example:1"));
-    let clients = config.by_host.unwrap().clients.unwrap();
+    assert_eq!(
+        doors,
+        [
+            etcd::CLIENT_LISTENER,
+            etcd::CLIENT_PLAIN_LISTENER,
+            etcd::METRICS_PLAIN_LISTENER,
+            etcd::METRICS_LISTENER,
+            Listener::PEERS
+        ]
+    );
+    assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("https://127.0.0.1:1,https://a.example:1"));
+    let clients = config.host_tls.unwrap().clients.unwrap();
     assert_eq!((clients.cert.to_str(), clients.ca), (Some("c"), None));
 }
 
 #[test]
 fn quorate_settings_come_from_a_separate_file() {
-    let more =
+    let extra_args =
         config::Args::from_toml("admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\npatience-ms = 700").unwrap();
-    let config = planned_with(&["--election-timeout=2000"], more).unwrap().config;
+    let config = build_plan_with(&["--election-timeout=2000"], extra_args).unwrap().config;
     assert_eq!(config.admin.unwrap().port(), 9);
     assert_eq!(config.listen[0], (native::LISTENER, "127.0.0.1:8".parse().unwrap()));
-    assert_eq!(config.patience, Nanos::from_millis(2000), "etcd's flag wins");
+    assert_eq!(config.election_timeout, Nanos::from_millis(2000), "etcd's flag wins");
 }
 
 #[test]
-fn invalid_or_unsafe_settings_are_refused_by_name() {
-    for (flags, words) in [
+fn invalid_or_unsafe_settings_are_rejected_by_name() {
+    for (flags, expected) in [
         (&["--listen-client-urls=http://127.0.0.1:1"][..], "--advertise-client-urls is required"),
         (&["--initial-cluster=a=http://a:1"], "couldn't find local name \"default\""),
         (&["--initial-cluster=default=http://a:1"], "--initial-advertise-peer-urls"),
@@ -92,24 +101,29 @@ fn invalid_or_unsafe_settings_are_refused_by_name() {
         (&["--discovery-srv=example"], "--initial-cluster"),
         (&["--self-signed-cert-validity=0"], "not a number of years"),
     ] {
-        let why = planned(flags).err().unwrap_or_else(|| panic!("{flags:?} was taken"));
-        assert!(why.contains(words), "{flags:?}: {why}");
+        let error = build_plan(flags).err().unwrap_or_else(|| panic!("{flags:?} was taken"));
+        assert!(error.contains(expected), "{flags:?}: {error}");
     }
-    assert!(planned(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(), "nothing was asked for");
+    assert!(build_plan(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(), "nothing was asked for");
     let tls =
         ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
     let files = ["--peer-cert-file=c", "--peer-key-file=k"];
-    assert!(planned(&[tls, files].concat()).err().unwrap().contains("--peer-trusted-ca-file is missing"));
+    assert!(build_plan(&[tls, files].concat()).err().unwrap().contains("--peer-trusted-ca-file is missing"));
     // Flags that restrict access are never ignored.
-    for (more, words) in [
+    for (extra_args, expected) in [
         (&["--peer-auto-tls", "--peer-cert-allowed-cn=a"][..], "--peer-trusted-ca-file"),
         (&["--peer-auto-tls", "--peer-client-cert-auth"], "--peer-trusted-ca-file"),
     ] {
-        let why = planned(&[&tls[..], more].concat()).err().unwrap_or_else(|| panic!("{more:?} was taken"));
-        assert!(why.contains(words), "{more:?}: {why}");
+        let error = build_plan(&[&tls[..], extra_args].concat())
+            .err()
+            .unwrap_or_else(|| panic!("{extra_args:?} was taken"));
+        assert!(error.contains(expected), "{extra_args:?}: {error}");
     }
-    let both = ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
-    assert!(planned(&[&tls[..], &files, &both].concat()).err().unwrap().contains("exclude each other"));
+    let conflicting =
+        ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
+    assert!(
+        build_plan(&[&tls[..], &files, &conflicting].concat()).err().unwrap().contains("exclude each other")
+    );
 }
 
 #[test]
@@ -118,33 +132,35 @@ fn certificates_are_restricted_by_name_or_generated() {
         ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
     let files = ["--peer-cert-file=c", "--peer-key-file=k", "--peer-trusted-ca-file=a", "--peer-crl-file=l"];
     let plan =
-        planned(&[&tls[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
-    let peers = plan.config.by_host.unwrap().peers.unwrap();
-    assert_eq!(peers.names, Names::Common(vec!["x".into(), "y".into()]));
-    assert!(peers.crl.is_some() && plan.made.is_empty(), "explicit files take precedence");
+        build_plan(&[&tls[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
+    let peers = plan.config.host_tls.unwrap().peers.unwrap();
+    assert_eq!(peers.allowed_names, AllowedNames::CommonNames(vec!["x".into(), "y".into()]));
+    assert!(peers.crl.is_some() && plan.certs_to_generate.is_empty(), "explicit files take precedence");
 
-    let plan =
-        planned(&[&tls[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat())
-            .unwrap();
-    let [(paths, hosts, 3)] = &plan.made[..] else { panic!("{:?}", plan.made) };
+    let plan = build_plan(
+        &[&tls[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat(),
+    )
+    .unwrap();
+    let [(paths, hosts, 3)] = &plan.certs_to_generate[..] else { panic!("{:?}", plan.certs_to_generate) };
     assert_eq!((paths.cert.to_str(), &paths.ca), (Some("d/fixtures/peer/cert.pem"), &None));
     assert_eq!(hosts[..], ["127.0.0.1", "localhost"]);
 }
 
 #[test]
 fn key_limits_match_etcd() {
-    let of = |flags: &[&str]| planned(flags).map(|plan| plan.config.doors.etcd.allowance.unwrap());
-    let usual = Allowance { quota: 2 << 30, keep: Keep::All, member: 0 };
-    assert_eq!(of(&[]), Ok(usual));
-    assert_eq!(of(&["--quota-backend-bytes=0"]), Ok(usual));
-    assert_eq!(of(&["--quota-backend-bytes=-1"]), Ok(Allowance { quota: 0, ..usual }));
-    let keep = |retention: &str, mode: &str| {
+    let policy_for =
+        |flags: &[&str]| build_plan(flags).map(|plan| plan.config.doors.etcd.storage_policy.unwrap());
+    let defaults = StoragePolicy { quota: 2 << 30, retention: Retention::All, member: 0 };
+    assert_eq!(policy_for(&[]), Ok(defaults));
+    assert_eq!(policy_for(&["--quota-backend-bytes=0"]), Ok(defaults));
+    assert_eq!(policy_for(&["--quota-backend-bytes=-1"]), Ok(StoragePolicy { quota: 0, ..defaults }));
+    let retention_for = |retention: &str, mode: &str| {
         let flags =
             [format!("--auto-compaction-retention={retention}"), format!("--auto-compaction-mode={mode}")];
-        of(&flags.each_ref().map(String::as_str)).map(|allowance| allowance.keep)
+        policy_for(&flags.each_ref().map(String::as_str)).map(|policy| policy.retention)
     };
-    assert_eq!(keep("1", "periodic"), Ok(Keep::Span(3_600_000_000_000)));
-    assert_eq!(keep("5m", "periodic"), Ok(Keep::Span(300_000_000_000)));
-    assert_eq!(keep("1000", "revision"), Ok(Keep::Revisions(1000)));
-    assert!(keep("5m", "revision").is_err() && keep("x", "periodic").is_err());
+    assert_eq!(retention_for("1", "periodic"), Ok(Retention::Period(3_600_000_000_000)));
+    assert_eq!(retention_for("5m", "periodic"), Ok(Retention::Period(300_000_000_000)));
+    assert_eq!(retention_for("1000", "revision"), Ok(Retention::Revisions(1000)));
+    assert!(retention_for("5m", "revision").is_err() && retention_for("x", "periodic").is_err());
 }

@@ -3,17 +3,17 @@
 use std::fmt::Write;
 
 use super::figure::{self, Figure, Topic};
-use super::{Section, lead};
+use super::{Section, featured_figure};
 use crate::results::report::axis::escape;
-use crate::results::report::page::inline;
+use crate::results::report::page::inline_to_html;
 
 const STYLE: &str = include_str!("style.css");
 
-const ABOUT: &str = "Each chart names the commit and the machine of its data, and links to its raw files. Compare systems \
+const INTRO: &str = "Each chart names the commit and the machine of its data, and links to its raw files. Compare systems \
     only within one chart, because different charts may come from different builds and machines.";
 
-/// A topic's word in the menu, its heading, and how to read its charts.
-fn words(topic: Topic) -> (&'static str, &'static str, &'static str) {
+/// Returns a topic's menu label, heading and description.
+fn topic_texts(topic: Topic) -> (&'static str, &'static str, &'static str) {
     match topic {
         Topic::Latency => (
             "Latency",
@@ -43,63 +43,75 @@ fn words(topic: Topic) -> (&'static str, &'static str, &'static str) {
 }
 
 /// The location of a raw file within the site.
-pub fn raw(section: &Section, file: &str) -> String {
+pub fn raw_path(section: &Section, file: &str) -> String {
     format!("raw/{}/{file}", section.name)
 }
 
-/// File names and contents. A topic without charts has no page.
+/// Returns the file name and HTML of each page. A topic without charts has no page.
 pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
-    let leads: Vec<_> = Topic::ALL.into_iter().filter_map(|topic| lead(sections, topic)).collect();
+    let featured: Vec<_> =
+        Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
     let mut menu = vec![("index", "Overview")];
-    menu.extend(leads.iter().map(|(_, figure)| (figure.topic.slug(), words(figure.topic).0)));
-    let mut pages = vec![page("index", "Measurements", ABOUT, &menu, &overview(sections, &leads))];
-    for topic in leads.iter().map(|(_, figure)| figure.topic) {
-        let (_, heading, about) = words(topic);
-        pages.push(page(topic.slug(), heading, about, &menu, &folders(sections, topic)));
+    menu.extend(featured.iter().map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)));
+    let mut pages =
+        vec![render_page("index", "Measurements", INTRO, &menu, &render_overview(sections, &featured))];
+    for topic in featured.iter().map(|(_, figure)| figure.topic) {
+        let (_, heading, description) = topic_texts(topic);
+        pages.push(render_page(topic.slug(), heading, description, &menu, &render_folders(sections, topic)));
     }
     pages
 }
 
-fn page(slug: &str, heading: &str, about: &str, menu: &[(&str, &str)], main: &str) -> (String, String) {
-    let link = |(to, word): &(&str, &str)| {
-        format!("<a href=\"{to}.html\"{}>{word}</a>", if *to == slug { " aria-current=\"page\"" } else { "" })
+fn render_page(
+    slug: &str,
+    heading: &str,
+    description: &str,
+    menu: &[(&str, &str)],
+    main: &str,
+) -> (String, String) {
+    let link = |(target, label): &(&str, &str)| {
+        format!(
+            "<a href=\"{target}.html\"{}>{label}</a>",
+            if *target == slug { " aria-current=\"page\"" } else { "" }
+        )
     };
     let (menu, charts) = (menu.iter().map(link).collect::<String>(), figure::STYLE);
     let html = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{heading}</title>\n\
-         <style>\n{STYLE}{charts}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{about}</p>\n\
+         <style>\n{STYLE}{charts}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
          {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw files.</footer>\n</body>\n</html>\n"
     );
     (format!("{slug}.html"), html)
 }
 
-fn overview(sections: &[Section], leads: &[(&Section, &Figure)]) -> String {
+fn render_overview(sections: &[Section], featured: &[(&Section, &Figure)]) -> String {
     let mut html = "<div class=\"charts\">\n".to_string();
-    for (section, figure) in leads {
+    for (section, figure) in featured {
         let count: usize = sections.iter().map(|section| section.figures(figure.topic).count()).sum();
-        let (slug, word) = (figure.topic.slug(), words(figure.topic).0);
+        let (slug, label) = (figure.topic.slug(), topic_texts(figure.topic).0);
         let _ = writeln!(
             html,
-            "<section>\n<h2>{word} <a href=\"{slug}.html\">{}</a></h2>\n{}</section>",
-            counted(count),
-            chart(section, figure)
+            "<section>\n<h2>{label} <a href=\"{slug}.html\">{}</a></h2>\n{}</section>",
+            chart_count_label(count),
+            render_chart(section, figure)
         );
     }
     html + "</div>\n"
 }
 
-fn counted(charts: usize) -> String {
+fn chart_count_label(charts: usize) -> String {
     format!("{charts} chart{}", if charts == 1 { "" } else { "s" })
 }
 
-/// Lists the folders with charts of a topic, the newest first. On a long page, only the newest starts open.
-fn folders(sections: &[Section], topic: Topic) -> String {
-    const OPEN_MOST: usize = 24;
-    let is_short = sections.iter().flat_map(|section| section.figures(topic)).count() <= OPEN_MOST;
+/// Renders the charts of a topic grouped by folder, newest first. On a long page, only the newest folder is expanded.
+fn render_folders(sections: &[Section], topic: Topic) -> String {
+    const EXPANDED_MAX: usize = 24;
+    let is_short = sections.iter().flat_map(|section| section.figures(topic)).count() <= EXPANDED_MAX;
     let mut html = String::new();
     for section in sections.iter().rev() {
-        let charts: Vec<String> = section.figures(topic).map(|figure| chart(section, figure)).collect();
+        let charts: Vec<String> =
+            section.figures(topic).map(|figure| render_chart(section, figure)).collect();
         if charts.is_empty() {
             continue;
         }
@@ -110,31 +122,31 @@ fn folders(sections: &[Section], topic: Topic) -> String {
              <div class=\"charts\">\n{}</div>\n</details>",
             escape(&section.title),
             escape(&section.name),
-            counted(charts.len()),
-            inline(&section.about),
+            chart_count_label(charts.len()),
+            inline_to_html(&section.description),
             charts.concat()
         );
     }
     format!("<div class=\"folders\">\n{html}</div>\n")
 }
 
-/// A chart, and below it a table of its figures with links to their raw files.
-fn chart(section: &Section, figure: &Figure) -> String {
+/// Renders a chart, followed by a table of its values with links to the raw files.
+fn render_chart(section: &Section, figure: &Figure) -> String {
     let link = |label: &str, file: &str| {
-        let address = raw(section, file).replace('%', "%25").replace('#', "%23").replace('?', "%3F");
+        let address = raw_path(section, file).replace('%', "%25").replace('#', "%23").replace('?', "%3F");
         format!("<a href=\"{}\">{}</a> ", escape(&address), escape(label))
     };
-    let head: String = figure.columns.iter().map(|column| format!("<th>{column}</th>")).collect();
-    let mut table = format!("<tr>{head}<th>raw</th></tr>\n");
+    let header: String = figure.columns.iter().map(|column| format!("<th>{column}</th>")).collect();
+    let mut table = format!("<tr>{header}<th>raw</th></tr>\n");
     for row in &figure.rows {
         let cells: String = row.cells.iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect();
         let files: String = row.files.iter().map(|(label, file)| link(label, file)).collect();
         let _ = writeln!(table, "<tr>{cells}<td class=\"files\">{files}</td></tr>");
     }
-    let described: String = section.descriptions().map(|file| link(file, file)).collect();
+    let metadata_links: String = section.metadata_files().map(|file| link(file, file)).collect();
     format!(
         "<figure>\n{}<details>\n<summary>Figures and raw files</summary>\n<div class=\"scroll\"><table>\n{table}</table></div>\n\
-         <p class=\"files\">{described}</p>\n</details>\n</figure>\n",
+         <p class=\"files\">{metadata_links}</p>\n</details>\n</figure>\n",
         figure.svg()
     )
 }

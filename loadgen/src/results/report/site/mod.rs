@@ -1,5 +1,5 @@
-//! The static site: pages with inline SVG charts, and copies of the raw files behind them. It has no script and loads
-//! nothing. `runs` and `state` make the charts, `figure` frames them, and `html` arranges them in pages.
+//! Generates the static site, which consists of pages with inline SVG charts and copies of their raw files. It uses no scripts or
+//! external resources. `runs` and `state` build the charts, `figure` adds titles and notes, and `html` arranges them in pages.
 
 mod figure;
 mod html;
@@ -12,11 +12,11 @@ use std::path::{self, Path, PathBuf};
 
 use figure::{Figure, Topic};
 
-use super::Made;
-use super::folder::{self, Folder};
+use super::ReportFiles;
+use super::folder::{self, ResultsFolder};
 
 /// The files that describe a whole measurement. The site has a copy of those that exist.
-const DESCRIPTIONS: [&str; 6] =
+const METADATA_FILES: [&str; 6] =
     ["README.md", "env.json", "versions.json", "series.json", "commands.sh", "runs.tar.gz"];
 
 /// One results folder and its charts.
@@ -25,50 +25,52 @@ struct Section {
     name: String,
     path: PathBuf,
     title: String,
-    about: String,
+    description: String,
     figures: Vec<Figure>,
 }
 
 impl Section {
-    fn of(folder: &Folder) -> Section {
-        let name = name_of(&folder.path);
-        let (title, about) = (folder.series.title.clone(), folder.series.about.clone());
-        Section { figures: runs::figures(folder, &name), name, path: folder.path.clone(), title, about }
+    fn from_folder(folder: &ResultsFolder) -> Section {
+        let name = folder_name(&folder.path);
+        let (title, description) = (folder.series.title.clone(), folder.series.about.clone());
+        Section { figures: runs::figures(folder, &name), name, path: folder.path.clone(), title, description }
     }
 
     fn figures(&self, topic: Topic) -> impl Iterator<Item = &Figure> {
         self.figures.iter().filter(move |figure| figure.topic == topic)
     }
 
-    fn descriptions(&self) -> impl Iterator<Item = &'static str> {
-        DESCRIPTIONS.into_iter().filter(|file| self.path.join(file).exists())
+    fn metadata_files(&self) -> impl Iterator<Item = &'static str> {
+        METADATA_FILES.into_iter().filter(|file| self.path.join(file).exists())
     }
 }
 
-fn name_of(path: &Path) -> String {
+fn folder_name(path: &Path) -> String {
     let path = path::absolute(path).unwrap_or_else(|_| path.into());
     path.file_name().map_or("results".into(), |name| name.to_string_lossy().into_owned())
 }
 
-/// The chart that represents a topic: the newest typical one, or else the newest. The figures have no influence.
-fn lead(sections: &[Section], topic: Topic) -> Option<(&Section, &Figure)> {
-    let all =
-        || sections.iter().rev().flat_map(|section| section.figures(topic).map(move |one| (section, one)));
-    all().find(|(_, figure)| figure.typical).or_else(|| all().next())
+/// Selects the chart to feature for a topic: the newest representative chart, or else the newest chart. The measured values do
+/// not affect the choice.
+fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Figure)> {
+    let candidates = || {
+        sections.iter().rev().flat_map(|section| section.figures(topic).map(move |figure| (section, figure)))
+    };
+    candidates().find(|(_, figure)| figure.is_representative).or_else(|| candidates().next())
 }
 
 /// The charts of the project's README.md: file name, title and SVG.
-pub fn for_readme(folders: &[Folder]) -> Vec<(String, String, String)> {
-    let sections: Vec<Section> = folders.iter().map(Section::of).collect();
+pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)> {
+    let sections: Vec<Section> = folders.iter().map(Section::from_folder).collect();
     let chart = |topic: Topic| {
-        let (_, figure) = lead(&sections, topic)?;
-        Some((format!("{}.svg", topic.slug()), figure.title.clone(), figure.alone()))
+        let (_, figure) = featured_figure(&sections, topic)?;
+        Some((format!("{}.svg", topic.slug()), figure.title.clone(), figure.standalone_svg()))
     };
     [Topic::Latency, Topic::Failover].into_iter().filter_map(chart).collect()
 }
 
-/// `dir` is one results folder, or the folder of all.
-pub fn make(dir: &Path, out: &Path) -> Result<Made, String> {
+/// Generates the site for `dir`, which is either one results folder or the parent of several.
+pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles, String> {
     let absolute = |path: &Path| path::absolute(path).map_err(|error| format!("{}: {error}", path.display()));
     if absolute(out)?.starts_with(absolute(dir)?) {
         return Err(format!(
@@ -78,17 +80,17 @@ pub fn make(dir: &Path, out: &Path) -> Result<Made, String> {
         ));
     }
     let mut paths = vec![dir.to_path_buf()];
-    paths.extend(folder::names(dir).iter().map(|name| dir.join(name)));
-    let (mut sections, mut made) = (Vec::new(), Made { files: Vec::new(), broken: Vec::new() });
+    paths.extend(folder::list_dir(dir).iter().map(|name| dir.join(name)));
+    let (mut sections, mut output) = (Vec::new(), ReportFiles { files: Vec::new(), read_errors: Vec::new() });
     for path in paths {
         if path.join("series.json").exists() {
-            let mut folder = Folder::read(&path)?;
-            made.broken.append(&mut folder.broken);
-            let section = Section::of(&folder);
-            copy_raw(&section, |file| folder.file(file), out, &mut made)?;
+            let mut folder = ResultsFolder::read(&path)?;
+            output.read_errors.append(&mut folder.read_errors);
+            let section = Section::from_folder(&folder);
+            copy_raw_files(&section, |file| folder.file_path(file), out, &mut output)?;
             sections.push(section);
-        } else if let Some(section) = state::section(&path, &mut made.broken) {
-            copy_raw(&section, |file| path.join(file), out, &mut made)?;
+        } else if let Some(section) = state::section(&path, &mut output.read_errors) {
+            copy_raw_files(&section, |file| path.join(file), out, &mut output)?;
             sections.push(section);
         }
     }
@@ -98,26 +100,27 @@ pub fn make(dir: &Path, out: &Path) -> Result<Made, String> {
             dir.display()
         ));
     }
-    made.files.extend(html::pages(&sections).into_iter().map(|(name, page)| (out.join(name), page.into())));
-    Ok(made)
+    output.files.extend(html::pages(&sections).into_iter().map(|(name, page)| (out.join(name), page.into())));
+    Ok(output)
 }
 
-/// Adds the files that a section links to. `find` returns the location of a chart's file.
-fn copy_raw(
+/// Adds copies of the raw files that a section links to. `locate` resolves the path of a chart's raw file.
+fn copy_raw_files(
     section: &Section,
-    find: impl Fn(&str) -> PathBuf,
+    locate: impl Fn(&str) -> PathBuf,
     out: &Path,
-    made: &mut Made,
+    output: &mut ReportFiles,
 ) -> Result<(), String> {
     if section.figures.is_empty() {
         return Ok(());
     }
     let rows = section.figures.iter().flat_map(|figure| &figure.rows);
-    let drawn: BTreeSet<&str> = rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
-    let described = section.descriptions().map(|file| (file, section.path.join(file)));
-    for (file, from) in drawn.into_iter().map(|file| (file, find(file))).chain(described) {
-        let bytes = fs::read(&from).map_err(|error| format!("{}: {error}", from.display()))?;
-        made.files.push((out.join(html::raw(section, file)), bytes));
+    let chart_files: BTreeSet<&str> =
+        rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
+    let metadata = section.metadata_files().map(|file| (file, section.path.join(file)));
+    for (file, source) in chart_files.into_iter().map(|file| (file, locate(file))).chain(metadata) {
+        let bytes = fs::read(&source).map_err(|error| format!("{}: {error}", source.display()))?;
+        output.files.push((out.join(html::raw_path(section, file)), bytes));
     }
     Ok(())
 }

@@ -1,71 +1,74 @@
-//! The charts of a folder with a `series.json`: latency spectra, throughput over connections, and gaps after a fault.
-//! The runs' own plans decide which charts a folder gets, so a new measurement needs no change here.
+//! Builds the latency, throughput and failover charts of a folder that has a `series.json`. The plans stored with the runs
+//! determine which charts are drawn, so a new benchmark needs no change here.
 
 use serde_json::Value;
 
-use super::figure::{self, Figure, Row, Strip, Topic};
+use super::figure::{self, DotRow, Figure, Row, Topic};
 use crate::results::report::axis::Scale;
-use crate::results::report::folder::{Cell, Folder, Run, Spread, Workload};
-use crate::results::report::plot::{self, Line, Look};
-use crate::results::report::tables::{self, number};
+use crate::results::report::folder::{Cell, ResultsFolder, Run, Summary, Workload};
+use crate::results::report::plot::{self, Line, LineStyle};
+use crate::results::report::tables::{self, format_number};
 
-/// Workloads are points of one curve over connections if their plans agree in these fields.
-const ALIKE: [&str; 9] =
+/// Workloads belong to the same sweep over the connection count if their plans agree in these fields.
+const SWEEP_KEY_FIELDS: [&str; 9] =
     ["target", "reads", "read_mode", "value_size", "writes", "dist", "batch", "watchers", "authenticated"];
 
-pub fn figures(folder: &Folder, name: &str) -> Vec<Figure> {
+pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
     let commits: Vec<&str> = folder.versions["commit"].as_str().into_iter().collect();
-    let charts = Charts { folder, origin: figure::origin(name, &commits, &folder.env) };
-    let rows: Vec<Measured> =
-        folder.series.workloads.iter().filter_map(|one| Measured::of(folder, one)).collect();
+    let charts = ChartBuilder { folder, provenance: figure::provenance(name, &commits, &folder.env) };
+    let rows: Vec<WorkloadRuns> =
+        folder.series.workloads.iter().filter_map(|workload| WorkloadRuns::new(folder, workload)).collect();
     let mut figures = Vec::new();
     for row in &rows {
-        figures.extend(["write", "read", "job"].into_iter().filter_map(|lane| charts.spectra(row, lane)));
-        figures.extend(charts.gaps(row));
+        figures.extend(
+            ["write", "read", "job"].into_iter().filter_map(|op_name| charts.latency_chart(row, op_name)),
+        );
+        figures.extend(charts.failover_chart(row));
     }
-    figures.extend(sweeps(&rows).iter().filter_map(|sweep| charts.throughput(sweep)));
+    figures.extend(sweeps(&rows).iter().filter_map(|sweep| charts.throughput_chart(sweep)));
     figures
 }
 
 /// A workload with the systems that ran it.
-struct Measured<'a> {
+struct WorkloadRuns<'a> {
     workload: &'a Workload,
     cells: Vec<&'a Cell>,
-    /// Its plan stands for those of all runs.
-    first: &'a Run,
+    /// The run whose plan represents all runs of the workload.
+    first_run: &'a Run,
 }
 
-impl<'a> Measured<'a> {
-    fn of(folder: &'a Folder, workload: &'a Workload) -> Option<Measured<'a>> {
+impl<'a> WorkloadRuns<'a> {
+    fn new(folder: &'a ResultsFolder, workload: &'a Workload) -> Option<WorkloadRuns<'a>> {
         let has_run = |cell: &&Cell| cell.workload == workload.name && cell.rounds().next().is_some();
         let cells: Vec<&Cell> = folder.cells.iter().filter(has_run).collect();
-        let first = cells.first().copied()?.rounds().next()?;
-        Some(Measured { workload, cells, first })
+        let first_run = cells.first().copied()?.rounds().next()?;
+        Some(WorkloadRuns { workload, cells, first_run })
     }
 
     fn plan(&self, field: &str) -> &Value {
-        &self.first.result["plan"][field]
+        &self.first_run.result["plan"][field]
     }
 
-    /// A number of the plan, or 0.
-    fn planned(&self, field: &str) -> f64 {
+    /// Returns a numeric field of the plan, or 0 if it is missing.
+    fn plan_number(&self, field: &str) -> f64 {
         self.plan(field).as_f64().unwrap_or(0.0)
     }
 
-    fn is_open(&self) -> bool {
-        self.planned("rate") > 0.0 || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
+    fn is_open_loop(&self) -> bool {
+        self.plan_number("rate") > 0.0
+            || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
     }
 }
 
-/// Groups the closed loops that differ in their connections. Each group is sorted by them.
-fn sweeps<'a>(rows: &'a [Measured<'a>]) -> Vec<Vec<&'a Measured<'a>>> {
-    let mut sweeps: Vec<Vec<&Measured>> = Vec::new();
+/// Groups the closed-loop workloads into sweeps over the connection count. Each sweep is sorted by that count.
+fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>]) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
+    let mut sweeps: Vec<Vec<&WorkloadRuns>> = Vec::new();
     let is_plain =
-        |row: &&Measured| row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open();
-    for row in rows.iter().filter(is_plain).filter(|row| row.planned("conns") > 0.0) {
+        |row: &&WorkloadRuns| row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open_loop();
+    for row in rows.iter().filter(is_plain).filter(|row| row.plan_number("conns") > 0.0) {
         match sweeps
             .iter_mut()
-            .find(|sweep| ALIKE.iter().all(|field| sweep[0].plan(field) == row.plan(field)))
+            .find(|sweep| SWEEP_KEY_FIELDS.iter().all(|field| sweep[0].plan(field) == row.plan(field)))
         {
             Some(sweep) if sweep.iter().any(|other| other.plan("conns") == row.plan("conns")) => {}
             Some(sweep) => sweep.push(row),
@@ -75,58 +78,62 @@ fn sweeps<'a>(rows: &'a [Measured<'a>]) -> Vec<Vec<&'a Measured<'a>>> {
     sweeps.retain(|sweep| sweep.len() > 1);
     sweeps
         .iter_mut()
-        .for_each(|sweep| sweep.sort_by(|a, b| a.planned("conns").total_cmp(&b.planned("conns"))));
+        .for_each(|sweep| sweep.sort_by(|a, b| a.plan_number("conns").total_cmp(&b.plan_number("conns"))));
     sweeps
 }
 
-fn results(cell: &Cell) -> Vec<(String, String)> {
+fn result_files(cell: &Cell) -> Vec<(String, String)> {
     cell.rounds().map(|run| (run.round.clone(), run.path.clone())).collect()
 }
 
-/// The latency that one in so many samples reached.
+/// Returns the latency that one in `one_in` samples reached. For example, 100 gives the p99.
 fn percentile(spectrum: &[(f64, f64)], one_in: f64) -> Option<f64> {
     spectrum.iter().find(|point| point.0 >= one_in).or(spectrum.last()).map(|point| point.1)
 }
 
-struct Charts<'a> {
-    folder: &'a Folder,
-    origin: String,
+struct ChartBuilder<'a> {
+    folder: &'a ResultsFolder,
+    provenance: String,
 }
 
-impl Charts<'_> {
-    /// A system with its version and marks.
-    fn name(&self, system: &str, marks: &str) -> String {
+impl ChartBuilder<'_> {
+    /// Returns a system's label, with its version and warning flags.
+    fn system_label(&self, system: &str, flags: &str) -> String {
         let versions = &self.folder.versions;
         let entry = versions.get(system).or_else(|| versions.get(system.split('-').next()?));
         let version = entry.and_then(|entry| entry.as_str().or(entry["version"].as_str()));
-        figure::marked(&version.map_or(system.into(), |version| format!("{system} {version}")), marks)
+        figure::with_flags(&version.map_or(system.into(), |version| format!("{system} {version}")), flags)
     }
 
-    fn style(&self, system: &str) -> (&'static str, Look) {
+    fn style(&self, system: &str) -> (&'static str, LineStyle) {
         figure::style(&self.folder.series.systems, system)
     }
 
-    /// Compares the systems in all rounds. The round with the median p99 is bold.
-    fn spectra(&self, row: &Measured, lane: &str) -> Option<Figure> {
+    /// Plots the latency percentiles of every round of every system. Each system's round with the median p99 is bold.
+    fn latency_chart(&self, row: &WorkloadRuns, op_name: &str) -> Option<Figure> {
         if !row.plan("fault").is_null() {
             return None;
         }
-        let (mut faint, mut bold, mut rows, mut marks) = (Vec::new(), Vec::new(), Vec::new(), String::new());
+        let (mut faint, mut bold, mut rows, mut flags) = (Vec::new(), Vec::new(), Vec::new(), String::new());
         for cell in &row.cells {
             let mut rounds: Vec<_> =
-                cell.rounds().map(|run| (run, self.folder.spectrum(run, lane))).collect();
+                cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
             rounds.retain(|(_, points)| points.len() > 1);
             if rounds.is_empty() {
                 continue;
             }
-            let own = tables::marks(cell);
-            let (name, (colour, look)) = (self.name(&cell.system, &own), self.style(&cell.system));
-            marks += &own;
-            let files = rounds.iter().map(|(run, _)| (run.round.clone(), run.spectrum(lane))).collect();
+            let system_flags = tables::cell_flags(cell);
+            let (name, (colour, line_style)) =
+                (self.system_label(&cell.system, &system_flags), self.style(&cell.system));
+            flags += &system_flags;
+            let files =
+                rounds.iter().map(|(run, _)| (run.round.clone(), run.spectrum_path(op_name))).collect();
             let median = |field: &str| {
-                // A job has its percentiles at the top of its result, a load has them for each lane.
-                let field = if lane == "job" { field.into() } else { format!("{lane}/{field}") };
-                Spread::of(&cell.figures(&field)).map_or("-".into(), |spread| number(spread.median / 1e3))
+                // A job stores its percentiles at the top level of its result. Other workloads store them under "read" and
+                // "write".
+                let field = if op_name == "job" { field.into() } else { format!("{op_name}/{field}") };
+                Summary::from_values(&cell.metric_values(&field))
+                    .map_or("-".into(), |summary| format_number(summary.median / 1e3))
             };
             rows.push(Row {
                 cells: vec![name.clone(), median("p50_us"), median("p99_us"), median("p999_us")],
@@ -135,121 +142,134 @@ impl Charts<'_> {
             let p99 = |points: &[(f64, f64)]| percentile(points, 100.0).unwrap_or(0.0);
             rounds.sort_by(|a, b| p99(&a.1).total_cmp(&p99(&b.1)));
             let (_, points) = rounds.remove(rounds.len() / 2);
-            bold.push(Line { name, colour, points, look });
-            let other = |(_, points)| Line { name: String::new(), colour, points, look: Look::Faint };
-            faint.extend(rounds.into_iter().map(other));
+            bold.push(Line { name, colour, points, line_style });
+            let faint_line =
+                |(_, points)| Line { name: String::new(), colour, points, line_style: LineStyle::Faint };
+            faint.extend(rounds.into_iter().map(faint_line));
         }
         if bold.len() < 2 {
             return None;
         }
         faint.append(&mut bold);
-        let load = match (lane, row.is_open()) {
+        let load = match (op_name, row.is_open_loop()) {
             ("job", _) => "Scripted workload.",
             (_, true) => "Latency counts from the scheduled start.",
             (_, false) => "Closed loop: each system runs at its own highest rate.",
         };
-        let of = if lane == "job" { String::new() } else { format!(" of {lane}s") };
-        let what = &row.workload.what;
+        let suffix = if op_name == "job" { String::new() } else { format!(" of {op_name}s") };
+        let description = &row.workload.what;
         Some(Figure {
             topic: Topic::Latency,
-            title: format!("Latency{of}: {}", row.workload.name),
-            typical: row.is_open() && lane == "write",
-            drawing: figure::curves("percentile", plot::percentiles(), ("ms", Scale::Log), faint)?,
+            title: format!("Latency{suffix}: {}", row.workload.name),
+            is_representative: row.is_open_loop() && op_name == "write",
+            drawing: figure::draw_curves("percentile", plot::percentile_ticks(), ("ms", Scale::Log), faint)?,
             notes: vec![
-                format!("Load: {what}. {load} Bold: the round with the median p99. Thin: the other rounds."),
-                figure::explained(&marks),
-                self.origin.clone(),
+                format!(
+                    "Load: {description}. {load} Bold: the round with the median p99. Thin: the other rounds."
+                ),
+                figure::flag_legend(&flags),
+                self.provenance.clone(),
             ],
             columns: vec!["system", "p50, ms", "p99", "p99.9"],
             rows,
         })
     }
 
-    fn throughput(&self, sweep: &[&Measured]) -> Option<Figure> {
-        let is_pipelined = sweep.iter().any(|row| row.planned("depth") > 1.0);
-        let tick = |row: &Measured| {
-            let (conns, depth) = (number(row.planned("conns")), number(row.planned("depth")));
+    fn throughput_chart(&self, sweep: &[&WorkloadRuns]) -> Option<Figure> {
+        let is_pipelined = sweep.iter().any(|row| row.plan_number("depth") > 1.0);
+        let tick = |row: &WorkloadRuns| {
+            let (conns, depth) =
+                (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
             if is_pipelined { format!("{conns}×{depth}") } else { conns }
         };
-        let (mut lines, mut rows, mut marks) = (Vec::new(), Vec::new(), String::new());
+        let (mut lines, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
         for system in &self.folder.series.systems {
-            let (colour, look) = self.style(system);
-            let (mut points, mut own) = (Vec::new(), String::new());
+            let (colour, line_style) = self.style(system);
+            let (mut points, mut system_flags) = (Vec::new(), String::new());
             for row in sweep {
                 let Some(cell) = row.cells.iter().find(|cell| &cell.system == system) else { continue };
-                let Some(rate) = Spread::of(&cell.figures("ops_per_s")) else { continue };
-                let conns = row.planned("conns");
+                let Some(rate) = Summary::from_values(&cell.metric_values("ops_per_s")) else { continue };
+                let conns = row.plan_number("conns");
                 points.push((conns, rate.median));
                 let range = vec![(conns, rate.min), (conns, rate.max)];
-                lines.push(Line { name: String::new(), colour, points: range, look: Look::Faint });
-                own += &tables::marks(cell);
-                let cells =
-                    vec![figure::marked(system, &tables::marks(cell)), tick(row), number(rate.median)];
-                rows.push(Row { cells, files: results(cell) });
+                lines.push(Line { name: String::new(), colour, points: range, line_style: LineStyle::Faint });
+                system_flags += &tables::cell_flags(cell);
+                let cells = vec![
+                    figure::with_flags(system, &tables::cell_flags(cell)),
+                    tick(row),
+                    format_number(rate.median),
+                ];
+                rows.push(Row { cells, files: result_files(cell) });
             }
             if !points.is_empty() {
-                lines.push(Line { name: self.name(system, &own), colour, points, look });
+                lines.push(Line {
+                    name: self.system_label(system, &system_flags),
+                    colour,
+                    points,
+                    line_style,
+                });
             }
-            marks += &own;
+            flags += &system_flags;
         }
-        let (first, reads) = (sweep[0], sweep[0].planned("reads"));
-        let mut what = match reads {
+        let (first, reads) = (sweep[0], sweep[0].plan_number("reads"));
+        let mut description = match reads {
             100.0 => format!("{} reads", first.plan("read_mode").as_str().unwrap_or("plain")),
             0.0 => "writes".into(),
-            _ => format!("{} % reads", number(reads)),
+            _ => format!("{} % reads", format_number(reads)),
         };
-        what += &format!(" of {} B", number(first.planned("value_size")));
-        let point = |row: &&Measured| {
-            let place = if row.plan("spread") == "leader" { " (at the leader)" } else { "" };
-            format!("{}{place}", row.workload.name)
+        description += &format!(" of {} B", format_number(first.plan_number("value_size")));
+        let point = |row: &&WorkloadRuns| {
+            let suffix = if row.plan("spread") == "leader" { " (at the leader)" } else { "" };
+            format!("{}{suffix}", row.workload.name)
         };
         let points = sweep.iter().map(point).collect::<Vec<_>>().join(", ");
         let x = if is_pipelined { "connections × requests in flight on each" } else { "connections" };
-        let ticks = sweep.iter().map(|row| (row.planned("conns"), tick(row))).collect();
+        let ticks = sweep.iter().map(|row| (row.plan_number("conns"), tick(row))).collect();
         Some(Figure {
             topic: Topic::Connections,
-            title: format!("Throughput: {what}"),
-            typical: sweep.len() > 2 && !is_pipelined,
-            drawing: figure::curves(x, ticks, ("operations a second", Scale::Log), lines)?,
+            title: format!("Throughput: {description}"),
+            is_representative: sweep.len() > 2 && !is_pipelined,
+            drawing: figure::draw_curves(x, ticks, ("operations a second", Scale::Log), lines)?,
             notes: vec![
                 format!("Loads: {points}. Dots: medians. Vertical lines: the range of the rounds."),
-                figure::explained(&marks),
-                self.origin.clone(),
+                figure::flag_legend(&flags),
+                self.provenance.clone(),
             ],
             columns: vec!["system", "load", "ops/s"],
             rows,
         })
     }
 
-    /// Shows the gap of every run in which the leader was killed or stopped.
-    fn gaps(&self, row: &Measured) -> Option<Figure> {
-        let signal = match row.first.result["fault"]["what"].as_str()? {
+    /// Plots the longest write gap of every run in which the leader was killed or paused.
+    fn failover_chart(&self, row: &WorkloadRuns) -> Option<Figure> {
+        let signal = match row.first_run.result["fault"]["what"].as_str()? {
             "kill" => "SIGKILL",
             "pause" => "SIGSTOP",
             _ => return None,
         };
-        let (mut strips, mut rows, mut marks) = (Vec::new(), Vec::new(), String::new());
+        let (mut dot_rows, mut rows, mut flags) = (Vec::new(), Vec::new(), String::new());
         for cell in &row.cells {
-            let (values, own) = (cell.figures("max_gap_ms"), tables::marks(cell));
-            let Some(gap) = Spread::of(&values) else { continue };
-            let name = self.name(&cell.system, &own);
-            let label = format!("{name}: median {} ms, n = {}", number(gap.median), values.len());
-            strips.push(Strip { label, colour: self.style(&cell.system).0, values });
-            rows.push(Row { cells: vec![name, tables::spread(gap)], files: results(cell) });
-            marks += &own;
+            let (values, system_flags) = (cell.metric_values("max_gap_ms"), tables::cell_flags(cell));
+            let Some(gap) = Summary::from_values(&values) else { continue };
+            let name = self.system_label(&cell.system, &system_flags);
+            let label = format!("{name}: median {} ms, n = {}", format_number(gap.median), values.len());
+            dot_rows.push(DotRow { label, colour: self.style(&cell.system).0, values });
+            rows.push(Row { cells: vec![name, tables::format_summary(gap)], files: result_files(cell) });
+            flags += &system_flags;
         }
-        let (writers, timeout) = (number(row.planned("conns")), number(row.planned("timeout_ms")));
+        let (writers, timeout) =
+            (format_number(row.plan_number("conns")), format_number(row.plan_number("timeout_ms")));
         Some(Figure {
             topic: Topic::Failover,
             title: format!("Gap in writes after {signal} of the leader"),
-            typical: signal == "SIGKILL" && strips.len() > 1,
-            drawing: figure::strips("longest time without an acknowledged write, ms", &strips)?,
+            is_representative: signal == "SIGKILL" && dot_rows.len() > 1,
+            drawing: figure::dot_plot("longest time without an acknowledged write, ms", &dot_rows)?,
             notes: vec![
                 format!(
                     "Each dot is one run. The load has {writers} connections. A request times out after {timeout} ms, and that wait can lengthen a gap."
                 ),
-                figure::explained(&marks),
-                self.origin.clone(),
+                figure::flag_legend(&flags),
+                self.provenance.clone(),
             ],
             columns: vec!["system", "gap, ms"],
             rows,

@@ -7,16 +7,16 @@ use quorate_base::ports::Datagrams;
 use quorate_doors::consul;
 
 use super::*;
-use crate::consul::{ask as http, world};
+use crate::consul::{call as http, world};
 use crate::world::World;
 
-const RATE: usize = 200;
+const RATE_LIMIT: usize = 200;
 
 /// The DNS door that tests of the edge stage use.
 pub fn door() -> Dns {
     let recursors = vec!["192.0.2.1:53".parse().unwrap(), "192.0.2.2:53".parse().unwrap()];
     let service_ttls = vec![("*".into(), 1), ("we*".into(), 2), ("web".into(), 3)];
-    let config = Config { recursors, service_ttls, rate: RATE as u32, ..Config::default() };
+    let config = Config { recursors, service_ttls, rate_limit: RATE_LIMIT as u32, ..Config::default() };
     Dns::new(Arc::new(config), 7, || 7000)
 }
 
@@ -24,15 +24,19 @@ fn client(n: u8) -> SocketAddr {
     SocketAddr::from(([10, 9, n, 1], 4000))
 }
 
-fn bytes(name: &str, rtype: Rtype) -> Vec<u8> {
+fn query_bytes(name: &str, rtype: Rtype) -> Vec<u8> {
     question(name, rtype, None).bytes().to_vec()
 }
 
-fn send(world: &mut World, at: Listener, all: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, Vec<u8>)> {
+fn send(
+    world: &mut World,
+    listener: Listener,
+    queries: &[(SocketAddr, Vec<u8>)],
+) -> Vec<(SocketAddr, Vec<u8>)> {
     let mut datagrams = Datagrams::default();
-    all.iter().for_each(|(from, bytes)| datagrams.push(*from, |out| out.extend_from_slice(bytes)));
-    world.datagrams(at, &datagrams);
-    world.settle();
+    queries.iter().for_each(|(from, bytes)| datagrams.push(*from, |out| out.extend_from_slice(bytes)));
+    world.send_datagrams(listener, &datagrams);
+    world.run_until_idle();
     world.net.datagrams.drain(..).map(|(_, to, bytes)| (to, bytes)).collect()
 }
 
@@ -69,31 +73,32 @@ fn register(world: &mut World) {
 }
 
 #[test]
-fn the_catalog_answers_datagrams_each_to_its_sender() {
+fn each_datagram_is_answered_to_its_sender() {
     let mut world = world();
     register(&mut world);
-    let mut ask = |name: &str, rtype| {
-        let got = send(&mut world, LISTENER, &[(client(1), bytes(name, rtype))]);
-        let [(to, answer)] = &got[..] else { panic!("{got:?}") };
+    let mut resolve = |name: &str, rtype| {
+        let responses = send(&mut world, LISTENER, &[(client(1), query_bytes(name, rtype))]);
+        let [(to, response)] = &responses[..] else { panic!("{responses:?}") };
         assert_eq!(*to, client(1));
-        let mut rows = answers(answer);
+        let mut rows = answers(response);
         rows.sort_unstable();
         rows
     };
-    assert_eq!(ask("web.service.consul", Rtype::A), ["3 10.0.0.1", "3 10.1.1.2"]);
-    assert_eq!(ask("EU.web.service.consul", Rtype::A), ["3 10.0.0.1"]);
-    let all = ["3 1 1 80 a.node.dc1.consul", "3 1 2 81 0a010102.addr.dc1.consul"];
-    assert_eq!(ask("_web._tcp.service.consul", Rtype::SRV), all);
-    assert_eq!(ask("_web._tcp.consul", Rtype::SRV), all);
-    assert_eq!(ask("b.node.consul", Rtype::A), ["0 10.0.0.2"]);
-    assert_eq!(ask("2.0.0.10.in-addr.arpa", Rtype::PTR), ["0 b.node.dc1.consul."]);
-    assert_eq!(ask("2.1.1.10.in-addr.arpa", Rtype::PTR), ["0 web.service.dc1.consul."]);
-    assert_eq!(ask("consul", Rtype::NS), ["0 node-1.node.dc1.consul."]);
+    assert_eq!(resolve("web.service.consul", Rtype::A), ["3 10.0.0.1", "3 10.1.1.2"]);
+    assert_eq!(resolve("EU.web.service.consul", Rtype::A), ["3 10.0.0.1"]);
+    let expected = ["3 1 1 80 a.node.dc1.consul", "3 1 2 81 0a010102.addr.dc1.consul"];
+    assert_eq!(resolve("_web._tcp.service.consul", Rtype::SRV), expected);
+    assert_eq!(resolve("_web._tcp.consul", Rtype::SRV), expected);
+    assert_eq!(resolve("b.node.consul", Rtype::A), ["0 10.0.0.2"]);
+    assert_eq!(resolve("2.0.0.10.in-addr.arpa", Rtype::PTR), ["0 b.node.dc1.consul."]);
+    assert_eq!(resolve("2.1.1.10.in-addr.arpa", Rtype::PTR), ["0 web.service.dc1.consul."]);
+    assert_eq!(resolve("consul", Rtype::NS), ["0 node-1.node.dc1.consul."]);
 
-    let many: Vec<_> = (1..100).map(|n| (client(n), bytes("web.service.consul", Rtype::A))).collect();
-    let got = send(&mut world, LISTENER, &many);
-    assert!(got.iter().map(|(to, _)| *to).eq((1..100).map(client)));
-    let first = |first: &str| got.iter().filter(|(_, answer)| answers(answer)[0].ends_with(first)).count();
+    let batch: Vec<_> = (1..100).map(|n| (client(n), query_bytes("web.service.consul", Rtype::A))).collect();
+    let responses = send(&mut world, LISTENER, &batch);
+    assert!(responses.iter().map(|(to, _)| *to).eq((1..100).map(client)));
+    let first =
+        |first: &str| responses.iter().filter(|(_, response)| answers(response)[0].ends_with(first)).count();
     assert!(first("10.0.0.1") > 20 && first("10.1.1.2") > 20, "each is the first to some");
 }
 
@@ -102,14 +107,14 @@ fn prepared_queries_are_executed_by_name() {
     let mut world = world();
     register(&mut world);
     let conn = world.connect_to(2, consul::LISTENER);
-    for (node, place) in [("a", 9), ("b", 1), ("here", 0)] {
+    for (node, position) in [("a", 9), ("b", 1), ("here", 0)] {
         http(
             &mut world,
             conn,
             "PUT /v1/catalog/register",
             &format!(r#"{{"Node":"{node}","Address":"10.0.0.4"}}"#),
         );
-        let body = format!(r#"{{"Node":"{node}","Coord":{{"Vec":[{place},0,0,0,0,0,0,0]}}}}"#);
+        let body = format!(r#"{{"Node":"{node}","Coord":{{"Vec":[{position},0,0,0,0,0,0,0]}}}}"#);
         assert_eq!(http(&mut world, conn, "PUT /v1/coordinate/update", &body).0, 200);
     }
     for body in [
@@ -118,32 +123,32 @@ fn prepared_queries_are_executed_by_name() {
     ] {
         assert_eq!(http(&mut world, conn, "POST /v1/query", body).0, 200);
     }
-    let mut ask = |name: &str, rtype| {
-        let got = send(&mut world, LISTENER, &[(client(1), bytes(name, rtype))]);
-        (code(&got[0].1), answers(&got[0].1))
+    let mut resolve = |name: &str, rtype| {
+        let responses = send(&mut world, LISTENER, &[(client(1), query_bytes(name, rtype))]);
+        (code(&responses[0].1), answers(&responses[0].1))
     };
-    let all = ["7 10.1.1.2", "7 10.0.0.4", "7 10.0.0.3"].map(String::from);
-    assert_eq!(ask("all.query.consul", Rtype::A), (Rcode::NOERROR, all.to_vec()));
-    let of_template = (Rcode::NOERROR, vec!["3 1 1 80 a.node.dc1.consul".to_string()]);
-    assert_eq!(ask("_euweb._tcp.query.consul", Rtype::SRV), of_template);
-    assert_eq!(ask("none.query.consul", Rtype::A), (Rcode::NXDOMAIN, vec![]));
+    let expected = ["7 10.1.1.2", "7 10.0.0.4", "7 10.0.0.3"].map(String::from);
+    assert_eq!(resolve("all.query.consul", Rtype::A), (Rcode::NOERROR, expected.to_vec()));
+    let expected_template = (Rcode::NOERROR, vec!["3 1 1 80 a.node.dc1.consul".to_string()]);
+    assert_eq!(resolve("_euweb._tcp.query.consul", Rtype::SRV), expected_template);
+    assert_eq!(resolve("none.query.consul", Rtype::A), (Rcode::NXDOMAIN, vec![]));
 }
 
 #[test]
 fn lookups_use_the_anonymous_token() {
-    use quorate_realms::catalog::rights::{ANONYMOUS, By};
+    use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
     let mut world = world();
     register(&mut world);
-    let state = world.machine.catalog(&[quorate_realms::catalog::STATE]);
-    let knows = |by, name: &str, rtype| {
-        let config = Config { by, ..Config::default() };
-        let asked = question(name, rtype, None).lookup;
-        let mut chance = quorate_base::Rng::new(1);
-        let mut finder = find::Finder::default();
-        match finder.find(&asked, &state, &config, quorate_base::Nanos(0), &mut chance) {
-            Found::Instances { all, .. } => !all.is_empty(),
-            Found::Servers(all) => !all.is_empty(),
-            Found::Nothing => false,
+    let state = world.machine.catalog_view(&[quorate_realms::catalog::QUERY_STATE]);
+    let resolves = |caller, name: &str, rtype| {
+        let config = Config { caller, ..Config::default() };
+        let lookup = question(name, rtype, None).lookup;
+        let mut rng = quorate_base::Rng::new(1);
+        let mut resolver = resolver::Resolver::default();
+        match resolver.resolve(&lookup, &state, &config, quorate_base::Nanos(0), &mut rng) {
+            LookupResult::Instances { instances: items, .. } => !items.is_empty(),
+            LookupResult::Servers(items) => !items.is_empty(),
+            LookupResult::NotFound => false,
             _ => true,
         }
     };
@@ -154,9 +159,9 @@ fn lookups_use_the_anonymous_token() {
         ("2.1.1.10.in-addr.arpa", Rtype::PTR),
         ("consul", Rtype::NS),
     ] {
-        assert!(knows(None, name, rtype), "{name}");
-        assert!(knows(Some(By { token: ANONYMOUS, is_open: true }), name, rtype), "{name}");
-        assert!(!knows(Some(By { token: ANONYMOUS, is_open: false }), name, rtype), "{name}");
+        assert!(resolves(None, name, rtype), "{name}");
+        assert!(resolves(Some(Caller { token: ANONYMOUS, default_allow: true }), name, rtype), "{name}");
+        assert!(!resolves(Some(Caller { token: ANONYMOUS, default_allow: false }), name, rtype), "{name}");
     }
 }
 
@@ -165,8 +170,8 @@ fn cached_lookups_reflect_changes_soon() {
     let mut world = world();
     register(&mut world);
     let count = |world: &mut World| {
-        let got = send(world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::A))]);
-        answers(&got[0].1).len()
+        let responses = send(world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::A))]);
+        answers(&responses[0].1).len()
     };
     assert_eq!(count(&mut world), 2);
     let conn = world.connect_to(2, consul::LISTENER);
@@ -181,69 +186,73 @@ fn tcp_responses_are_ordered_and_idle_connections_are_closed() {
     register(&mut world);
     let conn = world.connect_to(3, LISTENER);
     let framed = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
-    let all =
-        [framed(bytes("web.service.consul", Rtype::A)), framed(bytes("b.node.consul", Rtype::A))].concat();
-    // Byte by byte.
-    all.iter().for_each(|byte| world.bytes(conn, &[*byte]));
-    world.settle();
-    let got = world.take_bytes(conn);
-    let (length, rest) = got.split_first_chunk::<2>().unwrap();
+    let queries =
+        [framed(query_bytes("web.service.consul", Rtype::A)), framed(query_bytes("b.node.consul", Rtype::A))]
+            .concat();
+    // Send the queries one byte at a time.
+    queries.iter().for_each(|byte| world.send_bytes(conn, &[*byte]));
+    world.run_until_idle();
+    let responses = world.take_bytes(conn);
+    let (length, rest) = responses.split_first_chunk::<2>().unwrap();
     let (first, second) = rest.split_at(u16::from_be_bytes(*length).into());
     assert_eq!((answers(first).len(), answers(&second[2..])), (2, vec!["0 10.0.0.2".into()]));
 
     // Sending a byte every five seconds does not keep a connection open.
     let slow = world.connect_to(4, LISTENER);
-    for byte in &all[..2] {
+    for byte in &queries[..2] {
         assert!(!world.net.closed.contains(&slow));
-        world.bytes(slow, &[*byte]);
+        world.send_bytes(slow, &[*byte]);
         world.now.0 += 5_000_000_000;
-        world.settle();
+        world.run_until_idle();
     }
     assert!(world.net.closed.contains(&slow) && world.net.closed.contains(&conn));
     let empty = world.connect_to(5, LISTENER);
-    world.bytes(empty, &[0, 0]);
-    world.settle();
+    world.send_bytes(empty, &[0, 0]);
+    world.run_until_idle();
     assert!(world.net.closed.contains(&empty));
 }
 
 #[test]
 fn recursive_lookups_are_limited_in_number_and_time() {
     let mut world = world();
-    let foreign = bytes("example.com", Rtype::A);
-    let back = Listener::to_ask(LISTENER.door, "192.0.2.1".parse().unwrap());
-    let asked = send(&mut world, LISTENER, &[(client(1), foreign.clone())]);
-    let [(server, question)] = &asked[..] else { panic!("{asked:?}") };
-    assert_eq!((server.to_string(), &question[2..]), ("192.0.2.1:53".into(), &foreign[2..]));
+    let external_query = query_bytes("example.com", Rtype::A);
+    let upstream = Listener::outbound(LISTENER.door, "192.0.2.1".parse().unwrap());
+    let forwarded = send(&mut world, LISTENER, &[(client(1), external_query.clone())]);
+    let [(server, question)] = &forwarded[..] else { panic!("{forwarded:?}") };
+    assert_eq!((server.to_string(), &question[2..]), ("192.0.2.1:53".into(), &external_query[2..]));
 
     // Responses from another address or to another question are ignored.
-    let mut answer = question.clone();
-    answer[2] |= 0x80;
-    let mut other = bytes("example.org", Rtype::A);
-    other[..3].copy_from_slice(&answer[..3]);
-    assert!(send(&mut world, back, &[(client(1), answer.clone()), (*server, other)]).is_empty());
-    let mut fails = answer.clone();
-    fails[3] = 2;
-    let next = send(&mut world, back, &[(*server, fails)]);
+    let mut response = question.clone();
+    response[2] |= 0x80;
+    let mut other = query_bytes("example.org", Rtype::A);
+    other[..3].copy_from_slice(&response[..3]);
+    assert!(send(&mut world, upstream, &[(client(1), response.clone()), (*server, other)]).is_empty());
+    let mut servfail = response.clone();
+    servfail[3] = 2;
+    let next = send(&mut world, upstream, &[(*server, servfail)]);
     let [(server, question)] = &next[..] else { panic!("{next:?}") };
     assert_eq!(server.to_string(), "192.0.2.2:53");
-    answer[..2].copy_from_slice(&question[..2]);
-    let told = send(&mut world, back, &[(*server, answer.clone()), (*server, answer.clone())]);
-    answer[..2].copy_from_slice(&foreign[..2]);
-    assert_eq!(told, [(client(1), answer)]);
+    response[..2].copy_from_slice(&question[..2]);
+    let responses = send(&mut world, upstream, &[(*server, response.clone()), (*server, response.clone())]);
+    response[..2].copy_from_slice(&external_query[..2]);
+    assert_eq!(responses, [(client(1), response)]);
 
     // Both recursors time out, after two seconds each.
-    let all: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), foreign.clone())).collect();
-    let mut failed = send(&mut world, LISTENER, &all);
-    let asked = failed.extract_if(.., |(to, _)| to.port() == 53);
-    assert!(asked.map(|(to, _)| to.to_string()).all(|to| to == "192.0.2.2:53"), "the one that has answered");
+    let queries: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), external_query.clone())).collect();
+    let mut failed = send(&mut world, LISTENER, &queries);
+    let forwarded = failed.extract_if(.., |(to, _)| to.port() == 53);
+    assert!(
+        forwarded.map(|(to, _)| to.to_string()).all(|to| to == "192.0.2.2:53"),
+        "the one that has answered"
+    );
     assert_eq!(failed.len(), 76, "as many are too many");
     for _ in 0..2 {
         world.now.0 += 2_000_000_000;
-        world.settle();
+        world.run_until_idle();
     }
-    let told =
+    let responses =
         world.net.datagrams.iter().filter(|(_, to, bytes)| to.port() != 53 && code(bytes) == Rcode::SERVFAIL);
-    assert_eq!(told.count(), 1024);
+    assert_eq!(responses.count(), 1024);
 }
 
 #[test]
@@ -252,25 +261,25 @@ fn an_external_service_host_is_resolved_to_its_addresses() {
     let conn = world.connect_to(1, consul::LISTENER);
     let body = r#"{"Node":"db","Address":"db.example.com","Service":{"Service":"web","Port":5432}}"#;
     assert_eq!(http(&mut world, conn, "PUT /v1/catalog/register", body).1, "true");
-    let back = Listener::to_ask(LISTENER.door, "192.0.2.1".parse().unwrap());
-    let asked = send(&mut world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::ANY))]);
-    let question = Message::from_octets(asked[0].1.clone()).unwrap();
+    let upstream = Listener::outbound(LISTENER.door, "192.0.2.1".parse().unwrap());
+    let forwarded = send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::ANY))]);
+    let question = Message::from_octets(forwarded[0].1.clone()).unwrap();
     let first = question.sole_question().unwrap();
     assert_eq!((first.qname().to_string(), first.qtype()), ("db.example.com".into(), Rtype::A));
-    let mut answer = MessageBuilder::new_vec().start_answer(&question, Rcode::NOERROR).unwrap();
+    let mut response = MessageBuilder::new_vec().start_answer(&question, Rcode::NOERROR).unwrap();
     let name = "db.example.com".parse::<Name<Vec<u8>>>().unwrap();
-    answer.push((name, 60, domain::rdata::A::from_octets(10, 7, 7, 7))).unwrap();
-    let told = send(&mut world, back, &[(asked[0].0, answer.finish())]);
+    response.push((name, 60, domain::rdata::A::from_octets(10, 7, 7, 7))).unwrap();
+    let responses = send(&mut world, upstream, &[(forwarded[0].0, response.finish())]);
     assert_eq!(
-        (told[0].0, answers(&told[0].1)),
+        (responses[0].0, answers(&responses[0].1)),
         (client(1), vec!["3 db.example.com.".into(), "3 10.7.7.7".into()])
     );
 
     // No recursor resolves the name.
-    send(&mut world, LISTENER, &[(client(1), bytes("web.service.consul", Rtype::A))]);
+    send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::A))]);
     for _ in 0..2 {
         world.now.0 += 2_000_000_000;
-        world.settle();
+        world.run_until_idle();
     }
     assert_eq!(answers(&world.net.datagrams.last().unwrap().2), ["3 db.example.com."]);
 }
@@ -278,19 +287,22 @@ fn an_external_service_host_is_resolved_to_its_addresses() {
 #[test]
 fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     let mut world = world();
-    let all = vec![(client(1), bytes("x.service.consul", Rtype::A)); RATE + 10];
-    let got = send(&mut world, LISTENER, &all);
-    let is_cut = |bytes: &Vec<u8>| Message::from_octets(bytes).unwrap().header().tc();
-    let cut: Vec<_> = got.iter().filter(|(_, bytes)| is_cut(bytes)).collect();
-    assert_eq!((got.len(), cut.len()), (RATE + 10, 10));
-    assert!(cut.iter().all(|(_, bytes)| bytes.len() == all[0].1.len()), "no longer than the question");
+    let queries = vec![(client(1), query_bytes("x.service.consul", Rtype::A)); RATE_LIMIT + 10];
+    let responses = send(&mut world, LISTENER, &queries);
+    let is_truncated = |bytes: &Vec<u8>| Message::from_octets(bytes).unwrap().header().tc();
+    let truncated: Vec<_> = responses.iter().filter(|(_, bytes)| is_truncated(bytes)).collect();
+    assert_eq!((responses.len(), truncated.len()), (RATE_LIMIT + 10, 10));
+    assert!(
+        truncated.iter().all(|(_, bytes)| bytes.len() == queries[0].1.len()),
+        "no longer than the question"
+    );
 }
 
 /// The order of answers reveals the state of the generator that shuffles them.
 #[test]
 fn the_ids_of_forwarded_queries_do_not_come_from_the_shuffling_generator() {
     let mut rng = quorate_base::Rng::new(7);
-    let queries = send(&mut world(), LISTENER, &vec![(client(1), bytes("example.com", Rtype::A)); 8]);
+    let queries = send(&mut world(), LISTENER, &vec![(client(1), query_bytes("example.com", Rtype::A)); 8]);
     assert_eq!(queries.len(), 8);
     assert!(queries.iter().all(|(_, query)| query[..2] != (rng.next_u64() as u16).to_be_bytes()));
 }

@@ -1,0 +1,122 @@
+//! Detects which protocol a server speaks, so that the error message for a failed handshake can suggest a fix.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_protocol::wire::{self, Hello, RequestKind, ResponseKind};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
+
+use crate::types::Protocol;
+use crate::wire::http2::{PREFACE, frame, put_settings};
+
+const TIMEOUT: Duration = Duration::from_millis(700);
+const RESPONSE_MAX: usize = 64 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DetectedService {
+    Protocol(Protocol),
+    Tls,
+    Http,
+}
+
+/// Appends a hint to `error` if the detected protocol explains the failure.
+pub fn explain(error: String, server: SocketAddr, expected: Protocol, tls: bool) -> String {
+    match detect_service(server) {
+        Some(DetectedService::Protocol(detected)) if tls => {
+            format!("{error}; it speaks {} without TLS: leave --tls-ca out", protocol_name(detected))
+        }
+        Some(DetectedService::Protocol(detected)) if detected != expected => {
+            format!("{error}; {} answers there: pass --target {}", protocol_name(detected), detected.name())
+        }
+        Some(DetectedService::Tls) if !tls => format!("{error}; the port speaks TLS: pass --tls-ca FILE"),
+        Some(DetectedService::Http) if !tls => {
+            format!("{error}; an HTTP server that is neither etcd nor Consul answers there")
+        }
+        _ => error,
+    }
+}
+
+fn protocol_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Zk => "ZooKeeper's protocol",
+        Protocol::Native => "quorate's own protocol",
+        Protocol::Etcd => "etcd",
+        Protocol::Consul => "Consul",
+        Protocol::Dns => "DNS",
+    }
+}
+
+fn detect_service(server: SocketAddr) -> Option<DetectedService> {
+    let get = |path: &str| {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        send_probe(server, request.as_bytes(), |response| response.len() >= RESPONSE_MAX)
+    };
+    let response = get("/version")?;
+    let text = String::from_utf8_lossy(&response);
+    if response.starts_with(&[0x15, 3]) || text.contains("HTTP request to an HTTPS server") {
+        return Some(DetectedService::Tls);
+    }
+    if text.starts_with("HTTP/1.") {
+        if text.contains("etcdserver") {
+            return Some(DetectedService::Protocol(Protocol::Etcd));
+        }
+        let agent = get("/v1/status/leader")?;
+        return Some(if agent.starts_with(b"HTTP/1.1 200") {
+            DetectedService::Protocol(Protocol::Consul)
+        } else {
+            DetectedService::Http
+        });
+    }
+    let zk = send_probe(server, b"srvr", |_| false)?;
+    if zk.starts_with(b"Zookeeper version") || zk.starts_with(b"srvr is not executed") {
+        return Some(DetectedService::Protocol(Protocol::Zk));
+    }
+    let mut hello = Vec::new();
+    wire::put_frame(&mut hello, RequestKind::Hello as u8, 0, &Hello::default().encode());
+    let native = send_probe(server, &hello, |response| response.len() >= wire::HEADER_BYTES)?;
+    if native.len() >= wire::HEADER_BYTES && native[5] == ResponseKind::Welcome as u8 {
+        return Some(DetectedService::Protocol(Protocol::Native));
+    }
+    let mut hello = PREFACE.to_vec();
+    put_settings(&mut hello, &[]);
+    let etcd = send_probe(server, &hello, |response| response.len() >= frame::HEADER_BYTES)?;
+    if etcd.len() >= frame::HEADER_BYTES && etcd[3] == frame::SETTINGS && etcd[5..9] == [0; 4] {
+        return Some(DetectedService::Protocol(Protocol::Etcd));
+    }
+    let tls = send_probe(server, &client_hello()?, |response| response.len() >= 5)?;
+    matches!(tls[..], [0x15 | 0x16, 3, ..]).then_some(DetectedService::Tls)
+}
+
+/// Builds a TLS ClientHello. The message does not depend on the trusted roots, so none are configured.
+fn client_hello() -> Option<Vec<u8>> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
+    let config = config.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+    let name = ServerName::try_from("localhost").ok()?;
+    let mut hello = Vec::new();
+    ClientConnection::new(Arc::new(config), name).ok()?.write_tls(&mut hello).ok()?;
+    Some(hello)
+}
+
+/// Sends a request and reads until `is_complete` returns true, the connection closes or `TIMEOUT` expires. Returns `None` if
+/// connecting fails.
+fn send_probe(server: SocketAddr, request: &[u8], is_complete: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    let mut response = Vec::new();
+    if stream.write_all(request).is_err() {
+        return Some(response);
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let mut buf = [0; 4096];
+    while Instant::now() < deadline && !is_complete(&response) {
+        match stream.read(&mut buf) {
+            Ok(0) | Err(_) => break,
+            Ok(count) => response.extend_from_slice(&buf[..count]),
+        }
+    }
+    Some(response)
+}

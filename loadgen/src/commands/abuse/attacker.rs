@@ -1,0 +1,375 @@
+//! Runs all abusive connections on one thread. Connections that the server closes are replaced at the dial rate, so the attack
+//! continues even if the server defends itself.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+
+use quorate_base::Rng;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::Serialize;
+
+use super::AbuseKind;
+use super::traffic::AttackTraffic;
+use crate::clock::{Clock, MILLI, SECOND};
+use crate::load::pool::{ClientProtocol, ClientSettings, Event};
+use crate::plan::Plan;
+use crate::types::Protocol;
+use crate::wire::pipe::{BufferedSocket, FillResult};
+use crate::wire::poll::{Poll, ReadyEvent};
+
+const BUFFER_BYTES: usize = 1 << 10;
+/// The maximum schedule lag that the attacker catches up on.
+const LAG_MAX: u64 = 100 * MILLI;
+/// File descriptors reserved for uses other than connections.
+const RESERVED_FILES: usize = 100;
+
+#[derive(Clone)]
+pub struct AttackConfig {
+    pub kind: AbuseKind,
+    pub target: Protocol,
+    pub servers: Vec<SocketAddr>,
+    pub connections: usize,
+    /// Connections opened per second.
+    pub dial_rate: f64,
+    pub seed: u64,
+    pub settings: ClientSettings,
+    pub traffic: AttackTraffic,
+}
+
+impl AttackConfig {
+    pub fn new(kind: AbuseKind, connections: usize, dial_rate: f64, plan: &Plan) -> AttackConfig {
+        AttackConfig {
+            kind,
+            target: plan.target,
+            servers: plan.servers.clone(),
+            connections,
+            dial_rate,
+            seed: plan.seed,
+            settings: ClientSettings {
+                value: b"v".to_vec(),
+                session_ms: 30_000,
+                access: plan.access.clone(),
+            },
+            traffic: AttackTraffic::new(plan),
+        }
+    }
+}
+
+/// Connection and traffic counters of an attack.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct AttackStats {
+    pub opened: u64,
+    /// Connections that could not be opened.
+    pub refused: u64,
+    /// Connections that the servers closed, or whose input could not be decoded.
+    pub cut: u64,
+    pub held_max: usize,
+    pub held_at_end: usize,
+    /// Responses received, including the error responses that `errors` counts.
+    pub answers: u64,
+    pub errors: u64,
+    pub bytes_out: u64,
+    pub bytes_in: u64,
+}
+
+/// Raises the limit on open files if it is too low for `connections`.
+pub fn raise_file_limit(connections: usize) -> Result<(), String> {
+    let required = (connections + RESERVED_FILES) as u64;
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current.is_none_or(|current| current >= required) {
+        return Ok(());
+    }
+    let new_limit =
+        Rlimit { current: Some(required), maximum: limit.maximum.map(|hard_limit| hard_limit.max(required)) };
+    setrlimit(Resource::Nofile, new_limit).map_err(|_| {
+        let hard_limit = limit.maximum.unwrap_or(0);
+        format!("so many connections need {required} open files, {hard_limit} are allowed: `ulimit -Hn {required}`, or lower --crowd")
+    })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Dialling,
+    /// The connection is established and reads its input.
+    Open,
+    /// The connection has stopped reading for good.
+    Stalled,
+}
+
+struct Connection<T> {
+    protocol: T,
+    pipe: BufferedSocket,
+    state: State,
+    /// Whether the connection begins with a valid handshake.
+    sends_handshake: bool,
+    /// The request that is sent one byte at a time. `sent_bytes` is the position in it.
+    slow_request: Vec<u8>,
+    sent_bytes: usize,
+}
+
+pub struct Attacker<T> {
+    config: AttackConfig,
+    clock: Clock,
+    poll: Poll,
+    rng: Rng,
+    slots: Vec<Option<Connection<T>>>,
+    free_slots: VecDeque<usize>,
+    /// The slot to close next, in attacks where each new connection replaces the oldest.
+    oldest_slot: usize,
+    next_dial: u64,
+    /// The round-robin cursor for `trickle`, which visits each slot once per second.
+    trickle_slot: usize,
+    next_trickle: u64,
+    dial_count: u64,
+    events: Vec<Event>,
+    stats: AttackStats,
+}
+
+impl<T: ClientProtocol> Attacker<T> {
+    /// Runs the attack until `should_stop` returns true.
+    pub fn run(config: AttackConfig, should_stop: impl Fn() -> bool) -> io::Result<AttackStats> {
+        let mut attacker = Attacker::<T> {
+            clock: Clock::start(),
+            poll: Poll::open()?,
+            rng: Rng::new(config.seed ^ 0x6d6f62),
+            slots: (0..config.connections).map(|_| None).collect(),
+            free_slots: (0..config.connections).collect(),
+            oldest_slot: 0,
+            next_dial: 0,
+            trickle_slot: 0,
+            next_trickle: 0,
+            dial_count: 0,
+            events: Vec::new(),
+            stats: AttackStats::default(),
+            config,
+        };
+        let mut ready: Vec<ReadyEvent> = Vec::new();
+        while !should_stop() {
+            attacker.run_timers();
+            let deadline =
+                attacker.next_dial.min(attacker.next_trickle).min(attacker.clock.now() + 20 * MILLI);
+            attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready)?;
+            // A slot freed here is not reused before the next turn, so no event reaches the wrong connection.
+            ready.drain(..).for_each(|event| attacker.on_ready(event));
+        }
+        attacker.stats.held_at_end = attacker.open_count();
+        (0..attacker.slots.len()).for_each(|slot| attacker.close(slot));
+        Ok(attacker.stats)
+    }
+
+    fn open_count(&self) -> usize {
+        self.slots.len() - self.free_slots.len()
+    }
+
+    fn run_timers(&mut self) {
+        let now = self.clock.now();
+        let interval = (SECOND as f64 / self.config.dial_rate) as u64;
+        self.next_dial = self.next_dial.max(now.saturating_sub(LAG_MAX));
+        while self.next_dial <= now {
+            self.next_dial += interval;
+            self.dial();
+        }
+        if !matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Deaf) {
+            self.next_trickle = u64::MAX;
+            return;
+        }
+        self.next_trickle = self.next_trickle.max(now.saturating_sub(LAG_MAX));
+        while self.next_trickle <= now {
+            self.next_trickle += SECOND / self.slots.len() as u64;
+            self.trickle_slot = (self.trickle_slot + 1) % self.slots.len();
+            self.trickle(self.trickle_slot);
+        }
+    }
+
+    fn dial(&mut self) {
+        let evicts_oldest = matches!(self.config.kind, AbuseKind::Frames | AbuseKind::Flood);
+        if self.free_slots.is_empty() && evicts_oldest {
+            self.close(self.oldest_slot);
+            self.oldest_slot = (self.oldest_slot + 1) % self.slots.len();
+        }
+        let Some(slot) = self.free_slots.pop_front() else { return };
+        let server = self.config.servers[self.dial_count as usize % self.config.servers.len()];
+        let sends_handshake = self.dial_count as usize / self.config.servers.len() % 2 == 1;
+        self.dial_count += 1;
+        let tls = self.config.settings.access.tls.as_ref();
+        let result = BufferedSocket::connect_with_capacity(server, tls, BUFFER_BYTES).and_then(|pipe| {
+            self.poll.add(pipe.socket(), slot, true)?;
+            Ok(pipe)
+        });
+        match result {
+            Ok(pipe) => {
+                let protocol = T::new(&self.config.settings);
+                let state = State::Dialling;
+                self.slots[slot] = Some(Connection {
+                    protocol,
+                    pipe,
+                    state,
+                    sends_handshake,
+                    slow_request: Vec::new(),
+                    sent_bytes: 0,
+                });
+                self.stats.held_max = self.stats.held_max.max(self.open_count());
+            }
+            Err(_) => {
+                self.stats.refused += 1;
+                self.free_slots.push_back(slot);
+            }
+        }
+    }
+
+    fn close(&mut self, slot: usize) {
+        if let Some(conn) = self.slots[slot].take() {
+            self.stats.bytes_out += conn.pipe.bytes_out;
+            self.stats.bytes_in += conn.pipe.bytes_in;
+            self.free_slots.push_back(slot);
+        }
+    }
+
+    fn on_ready(&mut self, event: ReadyEvent) {
+        let slot = event.token;
+        let Some(conn) = &mut self.slots[slot] else { return };
+        match conn.state {
+            State::Dialling if conn.pipe.check_connected().is_err() => {
+                self.stats.refused += 1;
+                return self.close(slot);
+            }
+            State::Dialling => return self.on_connected(slot),
+            // A stalled connection is polled only for hang-up.
+            State::Stalled => {
+                self.stats.cut += 1;
+                return self.close(slot);
+            }
+            State::Open => {}
+        }
+        if event.writable {
+            self.flush(slot);
+        }
+        if event.readable {
+            self.receive(slot);
+        }
+    }
+
+    /// Sends the first bytes on an open connection.
+    fn on_connected(&mut self, slot: usize) {
+        self.stats.opened += 1;
+        let Some(Connection { protocol, pipe, state, sends_handshake, slow_request, .. }) =
+            &mut self.slots[slot]
+        else {
+            return;
+        };
+        *state = State::Open;
+        let traffic = &self.config.traffic;
+        match self.config.kind {
+            AbuseKind::Slow => {
+                protocol.handshake(slow_request);
+                traffic.send_get(protocol, slow_request);
+                self.flush(slot); // Starts the TLS handshake, if any.
+            }
+            AbuseKind::Idle | AbuseKind::Flood if !*sends_handshake => {
+                let _ = self.poll.modify(pipe.socket(), slot, false);
+            }
+            AbuseKind::Frames => {
+                if *sends_handshake {
+                    protocol.handshake(&mut pipe.out);
+                }
+                traffic.send_malformed(protocol, &mut self.rng, &mut pipe.out);
+                self.flush(slot);
+            }
+            AbuseKind::Idle | AbuseKind::Flood | AbuseKind::Deaf | AbuseKind::Costly => {
+                protocol.handshake(&mut pipe.out);
+                self.flush(slot);
+            }
+        }
+        if self.config.kind == AbuseKind::Flood {
+            self.close(slot);
+        }
+    }
+
+    fn flush(&mut self, slot: usize) {
+        let Some(conn) = &mut self.slots[slot] else { return };
+        // A broken socket is handled by the next read.
+        let is_flushed = conn.pipe.flush().unwrap_or(true);
+        if conn.state == State::Open {
+            let _ = self.poll.modify(conn.pipe.socket(), slot, !is_flushed);
+        }
+    }
+
+    fn receive(&mut self, slot: usize) {
+        let Some(conn) = &mut self.slots[slot] else { return };
+        match conn.pipe.fill() {
+            Ok(FillResult::Data) if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Frames) => {
+                let count = conn.pipe.buffers().0.len();
+                conn.pipe.consume(count);
+            }
+            Ok(FillResult::Data) => self.handle_input(slot),
+            Ok(FillResult::WouldBlock) => {}
+            Ok(FillResult::Closed) | Err(_) => {
+                self.stats.cut += 1;
+                self.close(slot);
+            }
+        }
+    }
+
+    /// Decodes the input and sends the next request that the kind of attack calls for.
+    fn handle_input(&mut self, slot: usize) {
+        let Some(Connection { protocol, pipe, state, .. }) = &mut self.slots[slot] else { return };
+        let (input, out) = pipe.buffers();
+        let Ok(consumed) = protocol.decode(input, out, &mut self.events) else {
+            self.events.clear();
+            self.stats.cut += 1;
+            return self.close(slot);
+        };
+        pipe.consume(consumed);
+        let mut should_stall = false;
+        for event in self.events.drain(..) {
+            if let Event::Done { code, .. } = event {
+                self.stats.answers += 1;
+                self.stats.errors += u64::from(code != 0);
+            }
+            match (self.config.kind, event) {
+                (AbuseKind::Deaf, Event::Ready) => {
+                    self.config.traffic.send_watch(protocol, &mut pipe.out);
+                    should_stall = true;
+                }
+                (AbuseKind::Costly, Event::Ready | Event::Done { .. }) => {
+                    self.config.traffic.send_expensive(protocol, self.rng.next_u64(), &mut pipe.out);
+                }
+                _ => {}
+            }
+        }
+        if should_stall {
+            *state = State::Stalled;
+            let _ = self.poll.watch_close_only(pipe.socket(), slot);
+        }
+        if pipe.has_output() {
+            self.flush(slot);
+        }
+    }
+
+    /// Called once a second for each connection: sends one more byte of a slow request, or one more request of a client
+    /// that never reads.
+    fn trickle(&mut self, slot: usize) {
+        let Some(Connection { protocol, pipe, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot]
+        else {
+            return;
+        };
+        match (self.config.kind, *state) {
+            (AbuseKind::Slow, State::Open) => {
+                if *sent_bytes == slow_request.len() {
+                    (*sent_bytes, *slow_request) = (0, Vec::new());
+                    self.config.traffic.send_get(protocol, slow_request);
+                }
+                pipe.out.push(slow_request[*sent_bytes]);
+                *sent_bytes += 1;
+            }
+            // Stop queueing requests once the server no longer reads them.
+            (AbuseKind::Deaf, State::Stalled) if !pipe.has_output() => {
+                self.config.traffic.send_list(protocol, &mut pipe.out)
+            }
+            (AbuseKind::Deaf, State::Stalled) => {}
+            _ => return,
+        }
+        self.flush(slot);
+    }
+}

@@ -1,0 +1,117 @@
+//! Builds the attacker's requests, both valid requests for the workload's keys and malformed ones.
+
+use std::sync::Arc;
+
+use quorate_base::Rng;
+
+use crate::load::pool::{ClientProtocol, MultiOp, Request};
+use crate::plan::Plan;
+use crate::types::Protocol;
+use crate::wire::RequestSpec;
+use crate::wire::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
+
+/// All requests share one tag, because responses are only counted.
+const TAG: u32 = 1;
+/// The key length at which a transaction reaches quorate's size limit. The keys differ only in their last digits.
+const LONG_KEY_LEN: usize = 420;
+/// The opcode of ZooKeeper's `addWatch`, and its persistent recursive mode.
+const ADD_WATCH: i32 = 106;
+const RECURSIVE: i32 = 1;
+/// The maximum number of changed bytes in a lightly corrupted frame.
+const CORRUPTED_BYTES_MAX: u64 = 8;
+
+#[derive(Clone)]
+pub struct AttackTraffic {
+    spec: Arc<RequestSpec>,
+    /// The parent path of the workload's keys.
+    parent: String,
+    /// A key that only the attacker uses.
+    key: String,
+    /// The keys for the largest allowed read transaction. `write_keys` is the equivalent for writes.
+    read_keys: Vec<String>,
+    write_keys: Vec<String>,
+}
+
+impl AttackTraffic {
+    pub fn new(plan: &Plan) -> AttackTraffic {
+        let spec = plan.request_spec(false);
+        let parent = plan.prefix.rsplit_once('/').map_or("", |(parent, _)| parent);
+        let workload_key = |index: u64| {
+            let mut key = Vec::new();
+            spec.push_key(index % plan.keys, &mut key);
+            String::from_utf8(key).expect("a prefix and digits")
+        };
+        let long_key = |index: u64| format!("{parent}/{index:0>LONG_KEY_LEN$}");
+        let (read_keys, write_keys) = match plan.target {
+            // These counts keep a request below ZooKeeper's limit of 1 MiB.
+            Protocol::Zk => (
+                (0..20_000).map(workload_key).collect(),
+                (0..plan.keys.min(10_000)).map(workload_key).collect(),
+            ),
+            Protocol::Native => ((0..2000).map(workload_key).collect(), (0..2000).map(long_key).collect()),
+            Protocol::Etcd => ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect()),
+            Protocol::Consul | Protocol::Dns => {
+                ((0..64).map(workload_key).collect(), (0..64).map(long_key).collect())
+            }
+        };
+        let key = format!("{parent}/stranger");
+        let parent = if parent.is_empty() { "/" } else { parent }.to_string();
+        AttackTraffic { spec, parent, key, read_keys, write_keys }
+    }
+
+    /// Encodes an ordinary read of the attacker's key.
+    pub fn send_get(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
+        protocol.encode(Request::Get { key: &self.key, revision: 0, stale: false }, TAG, out);
+    }
+
+    /// Encodes a persistent watch on all keys of the workload.
+    pub fn send_watch(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
+        if self.spec.protocol == Protocol::Zk {
+            let frame = begin_frame(out, TAG as i32, ADD_WATCH);
+            put_bytes(out, self.parent.as_bytes());
+            put_i32(out, RECURSIVE);
+            return end_frame(out, frame);
+        }
+        protocol.encode(Request::WatchPrefix { key: &self.parent, once: false }, TAG, out);
+    }
+
+    pub fn send_list(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
+        protocol.encode(Request::List { prefix: &self.parent, limit: 1000, stale: true }, TAG, out);
+    }
+
+    /// Sends a random expensive request: a long list, or the maximum number of reads or writes.
+    pub fn send_expensive(&self, protocol: &mut impl ClientProtocol, random: u64, out: &mut Vec<u8>) {
+        let ops: Vec<MultiOp<'_>> = match random % 3 {
+            0 => {
+                return protocol.encode(
+                    Request::List { prefix: &self.parent, limit: 0, stale: false },
+                    TAG,
+                    out,
+                );
+            }
+            1 => self.read_keys.iter().map(|key| MultiOp::Get(key)).collect(),
+            _ => self.write_keys.iter().map(|key| MultiOp::Put(key)).collect(),
+        };
+        protocol.encode(Request::Multi(&ops), TAG, out);
+    }
+
+    /// Encodes a corrupted read request. A read changes nothing even if the server accepts it.
+    pub fn send_malformed(&self, protocol: &mut impl ClientProtocol, rng: &mut Rng, out: &mut Vec<u8>) {
+        let start = out.len();
+        self.send_get(protocol, out);
+        let length = out.len() - start;
+        let mut corrupt_byte =
+            |rng: &mut Rng| out[start + rng.below(length as u64) as usize] = rng.next_u64() as u8;
+        match rng.below(4) {
+            0 => (0..=rng.below(CORRUPTED_BYTES_MAX)).for_each(|_| corrupt_byte(rng)),
+            1 => (0..4 * length).for_each(|_| corrupt_byte(rng)),
+            // Most frames start with a length. Make it huge or negative.
+            2 => out[start..start + 4.min(length)].fill(if rng.below(2) == 0 { 0x7f } else { 0xff }),
+            // Send half a request, followed by a complete one.
+            _ => {
+                out.truncate(start + length / 2);
+                self.send_get(protocol, out);
+            }
+        }
+    }
+}

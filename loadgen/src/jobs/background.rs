@@ -1,0 +1,79 @@
+//! Sends 1,000 writes per second alongside a job. Their latency shows how the job affects other clients.
+
+use hdrhistogram::Histogram;
+
+use super::JobContext;
+use crate::clock::MILLI;
+use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, Request};
+use crate::load::record::{histogram, record};
+
+const INTERVAL: u64 = MILLI;
+/// Tags from this value upwards are reserved for background writes.
+const FIRST_TAG: u32 = 1 << 24;
+
+pub struct BackgroundWriter {
+    client: usize,
+    key: String,
+    start: u64,
+    sent: u64,
+    completed: u64,
+    /// Writes that were due before this time are not measured.
+    pub measure_from: u64,
+    pub latency: Histogram<u64>,
+    pub errors: u64,
+}
+
+impl BackgroundWriter {
+    pub fn new(client: usize, key: &str, start: u64) -> BackgroundWriter {
+        BackgroundWriter {
+            client,
+            key: key.into(),
+            start,
+            sent: 0,
+            completed: 0,
+            measure_from: 0,
+            latency: histogram(),
+            errors: 0,
+        }
+    }
+
+    fn due_time(&self, index: u64) -> u64 {
+        self.start + index * INTERVAL
+    }
+
+    /// Sends the writes that are due. Returns when the next write is due.
+    pub fn send_due<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) -> u64 {
+        while self.due_time(self.sent) <= now {
+            pool.send(self.client, Request::Put(&self.key), FIRST_TAG + self.sent as u32);
+            self.sent += 1;
+        }
+        self.due_time(self.sent)
+    }
+
+    /// Records the response to a background write. Returns false if the event is something else.
+    pub fn on_event(&mut self, received: &ClientEvent) -> bool {
+        let Event::Done { tag: tag @ FIRST_TAG.., code, .. } = received.event else { return false };
+        if received.client != self.client {
+            return false;
+        }
+        self.completed += 1;
+        let due_time = self.due_time(u64::from(tag - FIRST_TAG));
+        if due_time >= self.measure_from {
+            record(&mut self.latency, received.time - due_time);
+            self.errors += u64::from(code != 0);
+        }
+        true
+    }
+
+    /// Waits for the outstanding writes, so that the slowest are measured too. Writes that time out count as errors.
+    pub fn drain<T: ClientProtocol>(&mut self, ctx: &mut JobContext<'_, T>) {
+        let deadline = ctx.clock.now() + ctx.plan.timeout();
+        if self.completed < self.sent {
+            let _ = ctx.run_until(deadline, |_, received| {
+                self.on_event(&received);
+                Ok(self.completed == self.sent)
+            });
+        }
+        self.errors += self.sent - self.completed;
+    }
+}

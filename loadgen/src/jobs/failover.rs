@@ -1,0 +1,153 @@
+//! Checks watches and leases while servers fail. One client writes numbered keys, and leases are renewed every second. Each
+//! server starts with one watcher, which resumes from its last revision on another server after a disconnect. The job counts
+//! missed events, duplicate events and leases that expire early.
+
+use std::collections::HashSet;
+
+use serde_json::Map;
+
+use super::leases::Leases;
+use super::{JobContext, JobResult, SESSION_MS};
+use crate::clock::{MILLI, SECOND, unique_run_id};
+use crate::load::pool::etcd::requests::EtcdRequest;
+use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
+use crate::load::record::{histogram, record};
+use crate::load::run::RunError;
+use crate::plan::Plan;
+
+const TTL_S: u64 = 5;
+const RENEW_INTERVAL: u64 = SECOND;
+const WRITE_INTERVAL: u64 = 5 * MILLI;
+/// How long to wait for outstanding events after the last write.
+const DRAIN_TIMEOUT: u64 = 10 * SECOND;
+/// The number of the writer's first key. Keys with lower numbers are attached to leases.
+const FIRST_WRITE_KEY: u64 = 1 << 20;
+const TAG_WATCH: u32 = 2;
+
+/// A client that watches all keys on any server that it can reach.
+#[derive(Default)]
+struct Watcher {
+    revision: u64,
+    seen_keys: HashSet<u64>,
+    duplicates: u64,
+}
+
+impl Watcher {
+    fn resume_watch<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, client: usize, prefix: &str) {
+        // Resume after the newest revision seen, which is initially the revision at which the watch was created.
+        let revision = if self.revision > 0 { self.revision + 1 } else { 0 };
+        pool.send(client, Request::Etcd(EtcdRequest::WatchFrom { prefix, revision }), TAG_WATCH);
+    }
+}
+
+pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
+    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let clock = ctx.clock;
+    let (writer, servers) = (ctx.connect_clients(1)?, plan.servers.clone());
+    let prefix = format!("{}/vigil-{}", ctx.create_root(writer)?, unique_run_id());
+    let mut watchers: Vec<Watcher> = servers.iter().map(|_| Watcher::default()).collect();
+    let first_watcher = ctx.connect_clients(servers.len())?;
+    for (index, watcher) in watchers.iter_mut().enumerate() {
+        let request = Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 });
+        watcher.revision = ctx.query_number(first_watcher + index, request)? as u64;
+    }
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let leases = Leases::grant(&mut ctx, first_client, TTL_S)?;
+    let attach = |index: usize| EtcdRequest::AttachKeys {
+        prefix: &prefix,
+        first: index as u64,
+        count: 1,
+        lease: leases.id(index),
+    };
+    leases.request_each(&mut ctx, "leases could not be bound to a key", attach)?;
+
+    let count = plan.clients();
+    let start = clock.now();
+    let window_end = start + plan.secs * SECOND;
+    // For each lease: when its outstanding renewal was sent, and when its last acknowledged renewal expires.
+    let mut renewal_sent = vec![None; count];
+    let mut valid_until = vec![start; count];
+    let (mut written, mut renewals) = (0, 0);
+    let mut acked = HashSet::new();
+    let (mut early_expiries, mut redials, mut latency) = (0u64, 0u64, histogram());
+    let all_delivered = |watchers: &[Watcher], acked: &HashSet<u64>| {
+        watchers.iter().all(|watcher| acked.iter().all(|key_number| watcher.seen_keys.contains(key_number)))
+    };
+    loop {
+        let now = clock.now();
+        if now > window_end + DRAIN_TIMEOUT || now > window_end + SECOND && all_delivered(&watchers, &acked) {
+            break;
+        }
+        while now < window_end && start + written * WRITE_INTERVAL <= now {
+            let key = format!("{prefix}/{:010}", FIRST_WRITE_KEY + written);
+            ctx.pool.send(writer, Request::Put(&key), FIRST_WRITE_KEY as u32 + written as u32);
+            written += 1;
+        }
+        while start + renewals * RENEW_INTERVAL / count as u64 <= now {
+            let index = renewals as usize % count;
+            renewal_sent[index] = renewal_sent[index].or(Some(now));
+            leases.renew(&mut ctx.pool, index);
+            renewals += 1;
+        }
+        ctx.pool.turn(now + MILLI, &mut ctx.events).map_err(super::local_error)?;
+        for received in std::mem::take(&mut ctx.events) {
+            let watcher = received.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
+            match received.event {
+                Event::Disconnected => {
+                    let current_server = ctx.pool.server(received.client);
+                    let index = servers.iter().position(|server| *server == current_server).unwrap_or(0);
+                    redials += 1;
+                    ctx.pool.redial(received.client, servers[(index + 1) % servers.len()]);
+                }
+                Event::Ready => {
+                    if let Some(index) = watcher {
+                        watchers[index].resume_watch(&mut ctx.pool, received.client, &prefix);
+                    }
+                }
+                Event::KeyChanged { key_number, revision, is_deleted } => {
+                    let Some(index) = watcher else { continue };
+                    let watcher = &mut watchers[index];
+                    watcher.duplicates += u64::from(revision < watcher.revision);
+                    watcher.revision = revision.max(watcher.revision);
+                    if is_deleted {
+                        let expiry = valid_until.get(key_number as usize).copied().unwrap_or(0);
+                        early_expiries += u64::from(received.time < expiry);
+                    } else if !watcher.seen_keys.insert(key_number) {
+                        watcher.duplicates += 1;
+                    } else if let Some(index) = key_number.checked_sub(FIRST_WRITE_KEY) {
+                        record(&mut latency, received.time.saturating_sub(start + index * WRITE_INTERVAL));
+                    }
+                }
+                Event::Done { tag, code: 0, .. }
+                    if u64::from(tag) >= FIRST_WRITE_KEY && received.client == writer =>
+                {
+                    acked.insert(u64::from(tag));
+                }
+                event => {
+                    if let Some((index, true)) = leases.parse_renewal(event)
+                        && let Some(sent_at) = renewal_sent[index].take()
+                    {
+                        valid_until[index] = sent_at + TTL_S * SECOND;
+                    }
+                }
+            }
+        }
+    }
+    let missed: usize = watchers
+        .iter()
+        .map(|watcher| acked.iter().filter(|key_number| !watcher.seen_keys.contains(key_number)).count())
+        .sum();
+    let duplicates: u64 = watchers.iter().map(|watcher| watcher.duplicates).sum();
+    let mut metrics = Map::new();
+    metrics.insert("acknowledged".into(), acked.len().into());
+    metrics.insert("missed_events".into(), missed.into());
+    metrics.insert("repeated_events".into(), duplicates.into());
+    metrics.insert("leases_ended_early".into(), early_expiries.into());
+    metrics.insert("redials".into(), redials.into());
+    metrics.insert("errors".into(), (missed as u64 + duplicates + early_expiries).into());
+    let mut problems = Vec::new();
+    if acked.is_empty() {
+        problems.push("no write was acknowledged".into());
+    }
+    Ok(JobResult { metrics, latency, problems })
+}

@@ -1,0 +1,327 @@
+//! The pool's Consul client. A watch is an ordinary query that fetches the index, followed by a blocking query that occupies the
+//! connection. A lock is a key that a session acquires.
+
+use std::io::Write;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+
+use super::{ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, Request, WATCH_KEY_MISSING};
+use crate::wire::DecodeError;
+use crate::wire::consul::agent::AgentConnection;
+
+/// The TTL of a session in seconds. A connection with a blocking query cannot renew it, so it must outlive the run.
+const TTL_S: u64 = 600;
+
+#[derive(Clone, Debug)]
+enum ResponseKind {
+    Plain,
+    /// Like `Plain`, but 404 is an error.
+    Renewal,
+    /// The value is the length of the returned list.
+    Count,
+    /// The body contains the id of the new session.
+    Session,
+    /// The body is `true` or `false`, depending on whether the request succeeded.
+    Boolean,
+    /// The response provides the index for a blocking query of the same path.
+    InitialQuery {
+        path: String,
+        once: bool,
+    },
+    BlockingQuery {
+        path: String,
+        once: bool,
+    },
+}
+
+/// Consul-specific requests for services, health checks and sessions.
+#[derive(Clone, Copy, Debug)]
+pub enum ConsulRequest<'a> {
+    /// Adds an instance of a service to the catalog, on a node, with this many passing checks.
+    CatalogRegister {
+        node: &'a str,
+        service: &'a str,
+        id: &'a str,
+        checks: usize,
+    },
+    /// Removes a node from the catalog, with all its services.
+    CatalogDeregister(&'a str),
+    /// Registers a service instance with the contacted agent. Its check passes for `ttl_s` seconds after each update.
+    Register {
+        service: &'a str,
+        id: &'a str,
+        ttl_s: u64,
+    },
+    Deregister(&'a str),
+    /// Reports whether an instance is healthy.
+    UpdateCheck {
+        id: &'a str,
+        is_healthy: bool,
+    },
+    /// Watches the health of a service.
+    WatchHealth(&'a str),
+    /// Counts the passing instances of a service with a stale read.
+    CountPassing(&'a str),
+    /// Like `Request::OpenSession`, with a TTL in seconds.
+    CreateSession(u64),
+}
+
+pub struct ConsulClient {
+    value: Vec<u8>,
+    session: String,
+    agent: AgentConnection<(u32, ResponseKind)>,
+}
+
+impl ClientProtocol for ConsulClient {
+    const ONE_SHOT: bool = false;
+    const REPORTS_EVERY_CHANGE: bool = false;
+
+    fn new(settings: &ClientSettings) -> ConsulClient {
+        let agent = AgentConnection::new(&settings.access);
+        ConsulClient { value: settings.value.clone(), session: String::new(), agent }
+    }
+
+    fn handshake(&mut self, out: &mut Vec<u8>) {
+        self.agent.handshake(out);
+    }
+
+    fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
+        let get = |path: String| ("GET", path, None, ResponseKind::Plain);
+        let put = |path: String, body: Vec<u8>, kind| ("PUT", path, Some(body), kind);
+        let watch =
+            |path: String, once| ("GET", path.clone(), None, ResponseKind::InitialQuery { path, once });
+        let (method, path, body, kind) = match request {
+            Request::OpenSession => {
+                return self.encode(Request::Consul(ConsulRequest::CreateSession(TTL_S)), tag, out);
+            }
+            Request::KeepAlive => {
+                put(format!("session/renew/{}", self.session), Vec::new(), ResponseKind::Renewal)
+            }
+            Request::Create { key, ephemeral: true } | Request::Acquire(key) => {
+                put(format!("kv/{key}?acquire={}", self.session), self.value.clone(), ResponseKind::Boolean)
+            }
+            Request::Create { key, ephemeral: false } | Request::Put(key) => {
+                // Writing an unchanged value would not wake blocking queries.
+                if let Some(first) = self.value.first_mut() {
+                    *first ^= 1;
+                }
+                put(format!("kv/{key}"), self.value.clone(), ResponseKind::Plain)
+            }
+            Request::Delete(key) => ("DELETE", format!("kv/{key}"), None, ResponseKind::Plain),
+            Request::Watch(key) | Request::WatchOnce(key) => {
+                watch(format!("kv/{key}"), matches!(request, Request::WatchOnce(_)))
+            }
+            Request::WatchPrefix { key, once } => watch(format!("kv/{key}/?recurse"), once),
+            Request::Get { key, stale, .. } => get(format!("kv/{key}{}", if stale { "?stale" } else { "" })),
+            Request::List { prefix, stale, .. } => {
+                get(format!("kv/{prefix}/?keys{}", if stale { "&stale" } else { "" }))
+            }
+            Request::Multi(ops) => {
+                let value = BASE64_STANDARD.encode(&self.value);
+                let to_json = |op: &MultiOp<'_>| match *op {
+                    MultiOp::Get(key) | MultiOp::Page(key, _) => {
+                        json!({ "KV": { "Verb": "get", "Key": key } })
+                    }
+                    MultiOp::Create(key) | MultiOp::Put(key) => {
+                        json!({ "KV": { "Verb": "set", "Key": key, "Value": value } })
+                    }
+                };
+                let body = Value::from_iter(ops.iter().map(to_json)).to_string();
+                put("txn".into(), body.into(), ResponseKind::Plain)
+            }
+            Request::Consul(request) => match request {
+                ConsulRequest::CatalogRegister { node, service, id, checks } => {
+                    let check = |index: usize| {
+                        let name = format!("{id}:{index}");
+                        json!({ "Name": name, "CheckID": name, "ServiceID": id, "Status": "passing" })
+                    };
+                    let checks: Vec<Value> = (0..checks).map(check).collect();
+                    let service = json!({ "Service": service, "ID": id, "Port": 80 });
+                    let body =
+                        json!({ "Node": node, "Address": "10.0.0.1", "Service": service, "Checks": checks });
+                    put("catalog/register".into(), body.to_string().into(), ResponseKind::Plain)
+                }
+                ConsulRequest::CatalogDeregister(name) => {
+                    let body = json!({ "Node": name }).to_string();
+                    put("catalog/deregister".into(), body.into(), ResponseKind::Plain)
+                }
+                ConsulRequest::Register { service, id, ttl_s } => {
+                    let check = json!({ "TTL": format!("{ttl_s}s"), "Status": "passing" });
+                    let body = json!({ "Name": service, "ID": id, "Port": 80, "Check": check }).to_string();
+                    put("agent/service/register".into(), body.into(), ResponseKind::Plain)
+                }
+                ConsulRequest::Deregister(id) => {
+                    put(format!("agent/service/deregister/{id}"), Vec::new(), ResponseKind::Plain)
+                }
+                ConsulRequest::UpdateCheck { id, is_healthy } => {
+                    let verb = if is_healthy { "pass" } else { "fail" };
+                    put(format!("agent/check/{verb}/service:{id}"), Vec::new(), ResponseKind::Renewal)
+                }
+                ConsulRequest::WatchHealth(service) => {
+                    watch(format!("health/service/{service}?passing"), false)
+                }
+                ConsulRequest::CountPassing(service) => {
+                    ("GET", format!("health/service/{service}?passing&stale"), None, ResponseKind::Count)
+                }
+                ConsulRequest::CreateSession(ttl_s) => {
+                    // Without a delay the lock is free as soon as its session ends.
+                    let body = json!({ "TTL": format!("{ttl_s}s"), "Behavior": "delete", "LockDelay": "0s" });
+                    put("session/create".into(), body.to_string().into(), ResponseKind::Session)
+                }
+            },
+            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            Request::CompareAndSwap { .. } | Request::Count(_) | Request::CloseSession | Request::Etcd(_) => {
+                return;
+            }
+        };
+        self.send_request(method, &path, body.as_deref(), (tag, kind), out);
+    }
+
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
+        let (mut rest, was_ready) = (input, self.agent.ready);
+        while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
+            let status = response.status;
+            let code = if matches!(status, 200 | 404) { 0 } else { i32::from(status) };
+            let index = || {
+                let text = std::str::from_utf8(response.header("x-consul-index")).unwrap_or_default();
+                text.parse().unwrap_or(0)
+            };
+            let done = |code| Event::Done { tag, code, value: 0 };
+            events.push(match kind {
+                ResponseKind::Plain => done(code),
+                ResponseKind::Renewal => done(if status == 200 { 0 } else { i32::from(status) }),
+                ResponseKind::Count => {
+                    let list: Option<Value> = serde_json::from_slice(&response.body).ok();
+                    let value =
+                        list.and_then(|list| Some(list.as_array()?.len())).map_or(-1, |count| count as i64);
+                    Event::Done { tag, code, value }
+                }
+                ResponseKind::Session => {
+                    let response: Option<Value> = serde_json::from_slice(&response.body).ok();
+                    let id = response.as_ref().and_then(|response| response["ID"].as_str());
+                    self.session = id.unwrap_or_default().into();
+                    done(if self.session.is_empty() { i32::from(status) } else { 0 })
+                }
+                ResponseKind::Boolean if code == 0 && !response.body.starts_with(b"true") => done(LOCK_HELD),
+                ResponseKind::Boolean => done(code),
+                ResponseKind::InitialQuery { path, .. } | ResponseKind::BlockingQuery { path, .. }
+                    if code != 0 =>
+                {
+                    return Err(DecodeError(format!("status {status} to a query of {path}")));
+                }
+                // A blocking query for a missing key could wait forever, and block all later requests.
+                ResponseKind::InitialQuery { path, once: true } if status == 404 && !path.contains('?') => {
+                    done(WATCH_KEY_MISSING)
+                }
+                ResponseKind::InitialQuery { path, once } => {
+                    self.send_blocking_query(tag, path, once, index(), out);
+                    done(0)
+                }
+                ResponseKind::BlockingQuery { once: true, .. } => Event::WatchFired,
+                ResponseKind::BlockingQuery { path, once } => {
+                    self.send_blocking_query(tag, path, once, index(), out);
+                    Event::WatchFired
+                }
+            });
+        }
+        if !was_ready && self.agent.ready {
+            events.push(Event::Ready);
+        }
+        Ok(input.len() - rest.len())
+    }
+
+    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
+}
+
+impl ConsulClient {
+    fn send_blocking_query(&mut self, tag: u32, path: String, once: bool, index: u64, out: &mut Vec<u8>) {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let target = format!("{path}{separator}index={index}&wait=10m");
+        self.send_request("GET", &target, None, (tag, ResponseKind::BlockingQuery { path, once }), out);
+    }
+
+    fn send_request(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: Option<&[u8]>,
+        pending: (u32, ResponseKind),
+        out: &mut Vec<u8>,
+    ) {
+        let _ = write!(out, "{method} /v1/{path}");
+        self.agent.finish_request(pending, body.map(<[u8]>::len), out);
+        out.extend_from_slice(body.unwrap_or_default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(status: &str, index: u64, body: &str) -> Vec<u8> {
+        let length = body.len();
+        format!("HTTP/1.1 {status}\r\nX-Consul-Index: {index}\r\nContent-Length: {length}\r\n\r\n{body}")
+            .into_bytes()
+    }
+
+    #[test]
+    fn a_session_acquires_and_a_query_waits_once() {
+        let mut consul = ConsulClient::new(&ClientSettings {
+            value: b"v".to_vec(),
+            session_ms: 9,
+            access: Default::default(),
+        });
+        let (mut out, mut events) = (Vec::new(), Vec::new());
+        consul.handshake(&mut out);
+        consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");
+        consul.encode(Request::OpenSession, 1, &mut out);
+        consul.decode(&response("200 OK", 1, r#"{"ID":"abc"}"#), &mut out, &mut events).expect("valid");
+        out.clear();
+        consul.encode(Request::Acquire("a/lock"), 2, &mut out);
+        assert!(out.starts_with(b"PUT /v1/kv/a/lock?acquire=abc HTTP/1.1\r\n"), "{out:?}");
+        consul.encode(Request::Acquire("a/lock"), 3, &mut out);
+        let responses = [response("200 OK", 1, "true"), response("200 OK", 1, "false\n")].concat();
+        consul.decode(&responses, &mut out, &mut events).expect("valid");
+        consul.encode(Request::WatchOnce("a/lock"), 4, &mut out);
+        out.clear();
+        consul.decode(&response("200 OK", 77, "[]"), &mut out, &mut events).expect("valid");
+        assert!(out.starts_with(b"GET /v1/kv/a/lock?index=77&wait=10m "), "{out:?}");
+        out.clear();
+        consul.decode(&response("200 OK", 78, "[]"), &mut out, &mut events).expect("valid");
+        assert!(out.is_empty(), "it waits no more");
+        let done = |tag, code| Event::Done { tag, code, value: 0 };
+        let expected =
+            [Event::Ready, done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired];
+        assert_eq!(events, expected);
+    }
+
+    /// Regression test: a contender that watched a lock just after its deletion blocked forever, and its later requests queued
+    /// behind that query.
+    #[test]
+    fn a_key_that_is_gone_is_not_waited_for() {
+        let mut consul = ConsulClient::new(&ClientSettings {
+            value: Vec::new(),
+            session_ms: 9,
+            access: Default::default(),
+        });
+        let (mut out, mut events) = (Vec::new(), Vec::new());
+        consul.handshake(&mut out);
+        consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");
+        consul.encode(Request::WatchOnce("a/lock"), 4, &mut out);
+        consul.encode(Request::WatchPrefix { key: "a", once: true }, 5, &mut out);
+        out.clear();
+        consul.decode(&response("404 Not Found", 77, ""), &mut out, &mut events).expect("valid");
+        assert!(out.is_empty(), "{out:?}");
+        consul.decode(&response("404 Not Found", 77, ""), &mut out, &mut events).expect("valid");
+        assert!(out.starts_with(b"GET /v1/kv/a/?recurse&index=77&wait=10m "), "something may come below it");
+        let done = |tag, code| Event::Done { tag, code, value: 0 };
+        assert_eq!(events, [Event::Ready, done(4, WATCH_KEY_MISSING), done(5, 0)]);
+    }
+}

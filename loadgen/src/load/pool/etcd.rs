@@ -1,0 +1,405 @@
+//! The pool's etcd client. Each connection carries unary calls, one watch stream and one lease keep-alive stream.
+
+pub mod requests;
+
+use std::collections::{HashMap, VecDeque};
+
+use super::{
+    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
+    prefix_range,
+};
+use crate::wire::DecodeError;
+use crate::wire::etcd::connection::{GrpcConnection, StreamEvent};
+use crate::wire::etcd::txn::{self, ExpectedRevision};
+use crate::wire::headers::HeaderField;
+use crate::wire::protobuf::{Value, bytes_field, fields, number_in, put_field, put_varint};
+
+/// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
+pub const NOT_FOUND: i32 = 5;
+
+/// Selects how the response to a call is parsed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResponseKind {
+    Plain,
+    Grant,
+    Lock,
+    CompareAndSwap,
+    /// The value is the TTL that a lease was granted.
+    GrantedTtl,
+    /// Records, which are counted as they arrive.
+    Records {
+        is_streamed: bool,
+    },
+}
+
+struct Call {
+    tag: u32,
+    kind: ResponseKind,
+    /// The response received so far. For `Records`, only the last incomplete message.
+    response: Vec<u8>,
+    records: u64,
+}
+
+/// Which events of a watch are reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum WatchMode {
+    #[default]
+    Continuous,
+    /// Only the first event. The watch is then cancelled.
+    Once,
+    /// Every event, with its key and revision.
+    Detailed,
+}
+
+/// A long-lived bidirectional gRPC stream.
+#[derive(Default)]
+struct BidiStream {
+    /// The HTTP/2 stream id, or 0 until the stream is opened.
+    stream_id: u32,
+    /// The received bytes of an incomplete message.
+    partial: Vec<u8>,
+    /// The tag and watch mode of each request that awaits a response, oldest first.
+    pending: VecDeque<(u32, WatchMode)>,
+}
+
+pub struct EtcdClient {
+    settings: ClientSettings,
+    connection: GrpcConnection,
+    pending: HashMap<u32, Call>,
+    watch: BidiStream,
+    /// The active watches, by server-assigned watch id.
+    watches: HashMap<u64, WatchMode>,
+    keep_alive: BidiStream,
+    lease: u64,
+    /// The revision of the last page.
+    page_revision: u64,
+}
+
+impl ClientProtocol for EtcdClient {
+    const ONE_SHOT: bool = false;
+    const REPORTS_EVERY_CHANGE: bool = true;
+
+    fn new(settings: &ClientSettings) -> EtcdClient {
+        EtcdClient {
+            settings: settings.clone(),
+            connection: GrpcConnection::new(&settings.access, 0),
+            pending: HashMap::new(),
+            watch: BidiStream::default(),
+            watches: HashMap::new(),
+            keep_alive: BidiStream::default(),
+            lease: 0,
+            page_revision: 0,
+        }
+    }
+
+    fn handshake(&mut self, out: &mut Vec<u8>) {
+        let lease = self.lease;
+        *self = EtcdClient { lease, ..EtcdClient::new(&self.settings) };
+        self.connection.handshake(out);
+    }
+
+    fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
+        let mut message = Vec::new();
+        let (method, kind) = match request {
+            Request::OpenSession => {
+                message.push(0x08); // TTL
+                put_varint(&mut message, u64::from(self.settings.session_ms).div_ceil(1000));
+                (HeaderField::Grant, ResponseKind::Grant)
+            }
+            Request::KeepAlive => return self.renew(self.lease, tag, out),
+            Request::Create { key, ephemeral: true } => {
+                self.encode_put(&mut message, key, self.lease);
+                (HeaderField::Put, ResponseKind::Plain)
+            }
+            Request::Create { key, ephemeral: false } | Request::Put(key) => {
+                self.encode_put(&mut message, key, 0);
+                (HeaderField::Put, ResponseKind::Plain)
+            }
+            Request::Acquire(key) => {
+                let mut put = Vec::new();
+                self.encode_put(&mut put, key, self.lease);
+                let on_success = txn::encode_op(txn::PUT, &put);
+                txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Created(0), &on_success, &[]);
+                (HeaderField::Txn, ResponseKind::Lock)
+            }
+            Request::Delete(key) => {
+                put_field(&mut message, 1, key.as_bytes());
+                (HeaderField::Delete, ResponseKind::Plain)
+            }
+            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
+                let mut create = Vec::new();
+                if matches!(request, Request::WatchPrefix { .. }) {
+                    let (start, end) = prefix_range(key);
+                    put_field(&mut create, 1, &start);
+                    put_field(&mut create, 2, &end);
+                } else {
+                    put_field(&mut create, 1, key.as_bytes());
+                }
+                put_field(&mut message, 1, &create);
+                let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
+                self.watch
+                    .pending
+                    .push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
+                return self.send_on_stream(HeaderField::Watch, &message, out);
+            }
+            Request::Get { key, revision, stale } => {
+                put_range(&mut message, key.as_bytes(), &[], 0, revision, stale);
+                (HeaderField::Range, ResponseKind::Plain)
+            }
+            Request::List { prefix: key, limit, stale } => {
+                let (start, end) = prefix_range(key);
+                put_range(&mut message, &start, &end, limit, 0, stale);
+                (HeaderField::Range, ResponseKind::Plain)
+            }
+            Request::Multi(ops) => {
+                ops.iter().for_each(|op| put_field(&mut message, 2, &self.encode_txn_op(op)));
+                (HeaderField::Txn, ResponseKind::Plain)
+            }
+            Request::CompareAndSwap { key, revision, is_put: put } => {
+                let mut delete = Vec::new();
+                put_field(&mut delete, 1, key.as_bytes());
+                let on_success = if put {
+                    self.encode_txn_op(&MultiOp::Put(key))
+                } else {
+                    txn::encode_op(txn::DELETE, &delete)
+                };
+                let get = self.encode_txn_op(&MultiOp::Get(key));
+                txn::encode_cas(
+                    &mut message,
+                    key.as_bytes(),
+                    ExpectedRevision::Modified(revision),
+                    &on_success,
+                    &get,
+                );
+                (HeaderField::Txn, ResponseKind::CompareAndSwap)
+            }
+            Request::Etcd(request) => match self.encode_etcd_request(request, tag, &mut message, out) {
+                Some(call) => call,
+                None => return,
+            },
+            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            Request::Consul(_) | Request::Count(_) | Request::CloseSession => return,
+        };
+        let stream = self.connection.call(method, &message, true, out);
+        self.pending.insert(stream, Call { tag, kind, response: Vec::new(), records: 0 });
+    }
+
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
+        let (mut rest, was_ready) = (input, self.connection.ready);
+        while let Some(event) = self.connection.next_event(&mut rest, out)? {
+            match event {
+                StreamEvent::Data(stream, bytes) => self.on_data(stream, bytes, out, events)?,
+                StreamEvent::Ended(stream, code) => self.on_stream_end(stream, code, events)?,
+                StreamEvent::Reset(..) => return Err(DecodeError("the server ended a stream".into())),
+            }
+        }
+        if !was_ready && self.connection.ready {
+            events.push(Event::Ready);
+        }
+        Ok(input.len() - rest.len())
+    }
+
+    fn heartbeat(&mut self, out: &mut Vec<u8>) {
+        if self.lease > 0 {
+            return self.encode(Request::KeepAlive, NO_TAG, out);
+        }
+        // gRPC servers close a connection that pings while no stream is open.
+        if !self.pending.is_empty() || self.watch.stream_id > 0 || self.keep_alive.stream_id > 0 {
+            self.connection.ping(out);
+        }
+    }
+}
+
+impl EtcdClient {
+    /// Sends a message on the watch or keep-alive stream, and opens the stream if necessary.
+    fn send_on_stream(&mut self, method: HeaderField, message: &[u8], out: &mut Vec<u8>) {
+        let bidi = if matches!(method, HeaderField::Watch) { &mut self.watch } else { &mut self.keep_alive };
+        if bidi.stream_id > 0 {
+            return self.connection.send_message(bidi.stream_id, message, out);
+        }
+        bidi.stream_id = self.connection.call(method, message, false, out);
+    }
+
+    fn renew(&mut self, lease: u64, tag: u32, out: &mut Vec<u8>) {
+        let mut message = vec![0x08]; // ID
+        put_varint(&mut message, lease);
+        self.keep_alive.pending.push_back((tag, WatchMode::Continuous));
+        self.send_on_stream(HeaderField::KeepAlive, &message, out);
+    }
+
+    /// Encodes `op` as a RequestOp of a transaction.
+    fn encode_txn_op(&self, op: &MultiOp<'_>) -> Vec<u8> {
+        let mut inner = Vec::new();
+        let field = match *op {
+            MultiOp::Get(key) => {
+                put_range(&mut inner, key.as_bytes(), &[], 0, 0, false);
+                txn::RANGE
+            }
+            MultiOp::Page(key, limit) => {
+                put_range(&mut inner, key.as_bytes(), &[0], limit, 0, false);
+                txn::RANGE
+            }
+            MultiOp::Create(key) | MultiOp::Put(key) => {
+                self.encode_put(&mut inner, key, 0);
+                txn::PUT
+            }
+        };
+        txn::encode_op(field, &inner)
+    }
+
+    fn encode_put(&self, message: &mut Vec<u8>, key: &str, lease: u64) {
+        put_field(message, 1, key.as_bytes());
+        put_field(message, 2, &self.settings.value);
+        if lease > 0 {
+            message.push(0x18);
+            put_varint(message, lease);
+        }
+    }
+
+    fn on_data(
+        &mut self,
+        stream: u32,
+        content: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<(), DecodeError> {
+        if stream == self.watch.stream_id {
+            self.watch.partial.extend_from_slice(content);
+            while let Some(message) = take_message(&mut self.watch.partial) {
+                self.on_watch_response(&message, out, events)?;
+            }
+        } else if stream == self.keep_alive.stream_id {
+            self.keep_alive.partial.extend_from_slice(content);
+            while let Some(message) = take_message(&mut self.keep_alive.partial) {
+                let (lease, ttl) = (number_in(&message, 2) as i64, number_in(&message, 3));
+                if let Some((tag, _)) = self.keep_alive.pending.pop_front() {
+                    events.push(Event::Done { tag, code: if ttl > 0 { 0 } else { NOT_FOUND }, value: lease });
+                }
+            }
+        } else if let Some(call) = self.pending.get_mut(&stream)
+            && call.kind != ResponseKind::Plain
+        {
+            call.response.extend_from_slice(content);
+            if let ResponseKind::Records { is_streamed } = call.kind {
+                let mut partial = std::mem::take(&mut call.response);
+                let mut records = 0;
+                while let Some(message) = take_message(&mut partial) {
+                    records += self.count_records(&message, is_streamed);
+                }
+                let call = self.pending.get_mut(&stream).expect("found above");
+                (call.response, call.records) = (partial, call.records + records);
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the call on `stream` with the gRPC status `code`.
+    fn on_stream_end(
+        &mut self,
+        stream: u32,
+        mut code: i32,
+        events: &mut Vec<Event>,
+    ) -> Result<(), DecodeError> {
+        if stream == self.watch.stream_id || stream == self.keep_alive.stream_id {
+            return Err(DecodeError("the server ended a stream of watches or leases".into()));
+        }
+        let Some(call) = self.pending.remove(&stream) else { return Ok(()) };
+        let message = call.response.get(5..).unwrap_or_default();
+        let number = |field| number_in(message, field);
+        let mut value = 0;
+        match call.kind {
+            ResponseKind::CompareAndSwap if code == 0 => {
+                value = txn::revision(message) as i64;
+                code = if txn::succeeded(message) { 0 } else { REVISION_MISMATCH };
+            }
+            ResponseKind::Grant => self.lease = number(2),
+            ResponseKind::GrantedTtl => value = number(3) as i64,
+            ResponseKind::Records { .. } => value = call.records as i64,
+            ResponseKind::Lock if code == 0 && !txn::succeeded(message) => code = LOCK_HELD,
+            _ => {}
+        }
+        events.push(Event::Done { tag: call.tag, code, value });
+        Ok(())
+    }
+
+    /// Handles a WatchResponse. Its field numbers are 2 for `watch_id`, 3 for `created`, 4 for `canceled` and 11 for `events`.
+    fn on_watch_response(
+        &mut self,
+        message: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<(), DecodeError> {
+        let (mut id, mut created, mut cancelled, mut changes) = (0, false, false, 0);
+        for (field, value) in fields(message) {
+            match (field, value) {
+                (2, value) => id = value.number(),
+                (3, Value::Varint(1)) => created = true,
+                (4, Value::Varint(1)) => cancelled = true,
+                (11, Value::Bytes(_)) => changes += 1,
+                _ => {}
+            }
+        }
+        if created && let Some((tag, mode)) = self.watch.pending.pop_front() {
+            self.watches.insert(id, mode);
+            let value = number_in(bytes_field(message, 1), 3) as i64;
+            events.push(Event::Done { tag, code: 0, value });
+        }
+        if cancelled && self.watches.contains_key(&id) {
+            return Err(DecodeError("the server ended a watch".into()));
+        }
+        if changes == 0 {
+            return Ok(());
+        }
+        match self.watches.get(&id) {
+            Some(WatchMode::Once) => {
+                self.watches.remove(&id);
+                let (mut cancel, mut message) = (vec![0x08], Vec::new());
+                put_varint(&mut cancel, id);
+                put_field(&mut message, 2, &cancel);
+                self.connection.send_message(self.watch.stream_id, &message, out);
+                events.push(Event::WatchFired);
+            }
+            Some(WatchMode::Continuous) => events.extend((0..changes).map(|_| Event::WatchFired)),
+            Some(WatchMode::Detailed) => {
+                let changes = fields(message).filter(|(field, _)| *field == 11);
+                events.extend(changes.map(|(_, event)| {
+                    let (number, revision, is_deleted) = requests::parse_event(event.bytes());
+                    Event::KeyChanged { key_number: number, revision, is_deleted }
+                }));
+            }
+            None => {} // Sent before the server knew of the cancellation.
+        }
+        Ok(())
+    }
+}
+
+/// Writes a range request; fields that are zero or empty are left out.
+fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, stale: bool) {
+    put_field(out, 1, key);
+    if !end.is_empty() {
+        put_field(out, 2, end);
+    }
+    for (tag, number) in [(0x18, u64::from(limit)), (0x20, revision), (0x38, u64::from(stale))] {
+        if number > 0 {
+            out.push(tag);
+            put_varint(out, number);
+        }
+    }
+}
+
+/// Takes the first complete message of a stream.
+fn take_message(partial: &mut Vec<u8>) -> Option<Vec<u8>> {
+    let (header, rest) = partial.split_first_chunk::<5>()?;
+    let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
+    let message = rest.get(..length)?.to_vec();
+    partial.drain(..5 + length);
+    Some(message)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,138 @@
+//! etcd-specific requests: leases with client-chosen ids, watches that report keys and revisions, and streamed or paginated
+//! lists.
+
+use super::{EtcdClient, ResponseKind, WatchMode, put_range};
+use crate::load::pool::prefix_range;
+use crate::wire::etcd::txn::{self, ExpectedRevision};
+use crate::wire::headers::HeaderField;
+use crate::wire::protobuf::{Value, bytes_field, fields, number_in, put_field, put_varint};
+
+#[derive(Clone, Copy, Debug)]
+pub enum EtcdRequest<'a> {
+    /// Grants a lease. The response value is its TTL in seconds.
+    Grant {
+        lease: u64,
+        ttl_s: u64,
+    },
+    /// Renews a lease. The response value is the lease id, and the code is `NOT_FOUND` if the lease has expired.
+    Renew(u64),
+    Revoke(u64),
+    /// Writes `count` keys below `prefix`, numbered from `first`, and attaches them to `lease`.
+    AttachKeys {
+        prefix: &'a str,
+        first: u64,
+        count: u64,
+        lease: u64,
+    },
+    /// Creates a key that must not exist, attached to a lease.
+    Create {
+        key: &'a str,
+        lease: u64,
+    },
+    /// Reports each change below `prefix` as `Event::KeyChanged`, starting at `revision`, or now if `revision` is 0.
+    WatchFrom {
+        prefix: &'a str,
+        revision: u64,
+    },
+    /// Streams all records below a key. The response value is their count.
+    ListStream(&'a str),
+    /// Lists at most `limit` records from `start`. The first page reads the latest revision, and each later page reads the
+    /// revision that the previous page reported.
+    ListPage {
+        prefix: &'a str,
+        start: &'a str,
+        limit: u32,
+        is_first: bool,
+    },
+}
+
+impl EtcdClient {
+    /// Encodes a request into `message` and returns its method and response kind. Returns `None` if the request was already sent
+    /// on a long-lived stream.
+    pub(super) fn encode_etcd_request(
+        &mut self,
+        request: EtcdRequest<'_>,
+        tag: u32,
+        message: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> Option<(HeaderField, ResponseKind)> {
+        Some(match request {
+            EtcdRequest::Grant { lease, ttl_s } => {
+                message.push(0x08); // TTL
+                put_varint(message, ttl_s);
+                message.push(0x10); // ID
+                put_varint(message, lease);
+                (HeaderField::Grant, ResponseKind::GrantedTtl)
+            }
+            EtcdRequest::Renew(lease) => {
+                self.renew(lease, tag, out);
+                return None;
+            }
+            EtcdRequest::Revoke(lease) => {
+                message.push(0x08); // ID
+                put_varint(message, lease);
+                (HeaderField::Revoke, ResponseKind::Plain)
+            }
+            EtcdRequest::AttachKeys { prefix, first, count, lease } => {
+                for number in first..first + count {
+                    let mut put = Vec::new();
+                    self.encode_put(&mut put, &format!("{prefix}/{number:010}"), lease);
+                    put_field(message, 2, &txn::encode_op(txn::PUT, &put));
+                }
+                (HeaderField::Txn, ResponseKind::Plain)
+            }
+            EtcdRequest::Create { key, lease } => {
+                let mut put = Vec::new();
+                self.encode_put(&mut put, key, lease);
+                txn::encode_cas(
+                    message,
+                    key.as_bytes(),
+                    ExpectedRevision::Modified(0),
+                    &txn::encode_op(txn::PUT, &put),
+                    &[],
+                );
+                (HeaderField::Txn, ResponseKind::Lock)
+            }
+            EtcdRequest::WatchFrom { prefix: key, revision } => {
+                let ((start, end), mut create) = (prefix_range(key), Vec::new());
+                put_field(&mut create, 1, &start);
+                put_field(&mut create, 2, &end);
+                create.push(0x18); // start_revision
+                put_varint(&mut create, revision);
+                put_field(message, 1, &create);
+                self.watch.pending.push_back((tag, WatchMode::Detailed));
+                self.send_on_stream(HeaderField::Watch, message, out);
+                return None;
+            }
+            EtcdRequest::ListStream(key) => {
+                let (start, end) = prefix_range(key);
+                put_range(message, &start, &end, 0, 0, false);
+                (HeaderField::RangeStream, ResponseKind::Records { is_streamed: true })
+            }
+            EtcdRequest::ListPage { prefix: key, start, limit, is_first } => {
+                let revision = if is_first { 0 } else { self.page_revision };
+                put_range(message, start.as_bytes(), &prefix_range(key).1, limit, revision, false);
+                (HeaderField::Range, ResponseKind::Records { is_streamed: false })
+            }
+        })
+    }
+
+    /// Counts the records in a range response. For a page, it also saves the revision for the next page.
+    pub(super) fn count_records(&mut self, message: &[u8], is_streamed: bool) -> u64 {
+        let response = if is_streamed { bytes_field(message, 1) } else { message };
+        if !is_streamed {
+            self.page_revision = number_in(bytes_field(response, 1), 3);
+        }
+        fields(response).filter(|(field, _)| *field == 2).count() as u64
+    }
+}
+
+/// Returns the number at the end of an event's key, the revision, and whether the key was deleted.
+pub(super) fn parse_event(event: &[u8]) -> (u64, u64, bool) {
+    let record = bytes_field(event, 2);
+    let digits = bytes_field(record, 1).rsplit(|byte| !byte.is_ascii_digit()).next().unwrap_or_default();
+    let number =
+        digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
+    let is_deleted = fields(event).any(|field| field == (1, Value::Varint(1)));
+    (number, number_in(record, 3), is_deleted)
+}

@@ -1,0 +1,414 @@
+//! `ClientPool` runs thousands of clients with sessions, watches and keys on one thread. It handles sockets, handshakes and
+//! heartbeats. A job chooses the requests, and a `ClientProtocol` encodes and decodes them for each connection.
+
+pub mod consul;
+pub mod etcd;
+pub mod native;
+pub mod zk;
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+
+use crate::clock::{Clock, MILLI, SECOND};
+use crate::wire::DecodeError;
+use crate::wire::access::SecurityConfig;
+use crate::wire::pipe::{BufferedSocket, FillResult};
+use crate::wire::poll::{Poll, ReadyEvent};
+
+/// The maximum number of concurrent handshakes. It keeps a server's short accept backlog from overflowing.
+const HANDSHAKES_MAX: usize = 48;
+const BUFFER_BYTES: usize = 2 << 10;
+const HEARTBEAT_SCAN_INTERVAL: u64 = 100 * MILLI;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Request<'a> {
+    /// Opens the lease or session that owns ephemeral keys. A ZooKeeper connection already has a session and sends a ping
+    /// instead.
+    OpenSession,
+    /// Renews the lease or session.
+    KeepAlive,
+    /// Creates a key. An ephemeral key requires a prior `OpenSession`.
+    Create {
+        key: &'a str,
+        ephemeral: bool,
+    },
+    Put(&'a str),
+    Delete(&'a str),
+    /// Creates an ephemeral key. Fails with `LOCK_HELD` if the key exists.
+    Acquire(&'a str),
+    /// Reports every change of this key, or the next one if `ONE_SHOT`.
+    Watch(&'a str),
+    /// Reports the next change of this key, once.
+    WatchOnce(&'a str),
+    /// Reports changes below this key, or only the next change if `once` is set.
+    WatchPrefix {
+        key: &'a str,
+        once: bool,
+    },
+    /// Reads a key at `revision`, where 0 means the latest. With `stale`, the contacted server reads its local state.
+    Get {
+        key: &'a str,
+        revision: u64,
+        stale: bool,
+    },
+    /// Lists the keys below `prefix`. ZooKeeper and Consul return all names, and the other protocols at most `limit` records.
+    List {
+        prefix: &'a str,
+        limit: u32,
+        stale: bool,
+    },
+    /// Several operations in one request.
+    Multi(&'a [MultiOp<'a>]),
+    /// Puts or deletes a key if it is still at `revision`, where 0 means absent. Otherwise fails with `REVISION_MISMATCH` and
+    /// returns the current revision as the value. Only etcd and native support it.
+    CompareAndSwap {
+        key: &'a str,
+        revision: u64,
+        is_put: bool,
+    },
+    /// Counts the keys below this one.
+    Count(&'a str),
+    /// Requests that only etcd has.
+    Etcd(etcd::requests::EtcdRequest<'a>),
+    /// Requests that only Consul has.
+    Consul(consul::ConsulRequest<'a>),
+    /// Ends the session.
+    CloseSession,
+}
+
+/// An operation within `Request::Multi`.
+#[derive(Clone, Copy, Debug)]
+pub enum MultiOp<'a> {
+    Get(&'a str),
+    Create(&'a str),
+    Put(&'a str),
+    /// Reads at most the given number of records, starting at the given key. Only etcd and native support it.
+    Page(&'a str, u32),
+}
+
+/// Returns the start and the exclusive end of the range of keys that begin with `key/`.
+fn prefix_range(key: &str) -> (Vec<u8>, Vec<u8>) {
+    (format!("{key}/").into_bytes(), format!("{key}0").into_bytes())
+}
+
+/// The tag for requests whose response is ignored.
+pub const NO_TAG: u32 = u32::MAX;
+
+/// Another client holds the lock.
+pub const LOCK_HELD: i32 = -110;
+/// `WatchOnce` found no key, and will not report its creation.
+pub const WATCH_KEY_MISSING: i32 = 404;
+/// The key's revision differs from the one that `CompareAndSwap` expected.
+pub const REVISION_MISMATCH: i32 = -103;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The handshake is complete, and the client can send requests.
+    Ready,
+    /// A request has completed. `code` is 0 on success, and `value` is the numeric result, if any.
+    Done { tag: u32, code: i32, value: i64 },
+    /// A watched key has changed.
+    WatchFired,
+    /// An event of an `EtcdRequest::WatchFrom` watch. `key_number` is the numeric suffix of the key.
+    KeyChanged { key_number: u64, revision: u64, is_deleted: bool },
+    /// The connection was lost. The pool does not reconnect automatically.
+    Disconnected,
+}
+
+#[derive(Clone, Debug)]
+pub struct ClientSettings {
+    pub value: Vec<u8>,
+    pub session_ms: u32,
+    pub access: SecurityConfig,
+}
+
+/// The client side of a protocol for one connection. Unlike `Driver`, it is designed for coordination workloads rather than
+/// throughput.
+pub trait ClientProtocol {
+    /// Whether a watch must be set again after it has fired.
+    const ONE_SHOT: bool;
+    /// Whether each change is reported separately; otherwise several may be reported as one.
+    const REPORTS_EVERY_CHANGE: bool;
+
+    fn new(settings: &ClientSettings) -> Self;
+
+    fn handshake(&mut self, out: &mut Vec<u8>);
+
+    fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>);
+
+    /// Decodes `input` into `events` and returns the number of bytes consumed.
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError>;
+
+    /// Sends a heartbeat, which also renews the lease.
+    fn heartbeat(&mut self, out: &mut Vec<u8>);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Waiting,
+    Connecting,
+    Handshaking,
+    Ready,
+    Closed,
+}
+
+struct Client<T> {
+    protocol: T,
+    pipe: Option<BufferedSocket>,
+    state: State,
+    server: SocketAddr,
+    wants_write: bool,
+    last_send: u64,
+}
+
+/// An event with its client and its arrival time.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientEvent {
+    pub client: usize,
+    pub event: Event,
+    pub time: u64,
+}
+
+pub struct ClientPool<T> {
+    pub clock: Clock,
+    poll: Poll,
+    settings: ClientSettings,
+    clients: Vec<Client<T>>,
+    dial_queue: VecDeque<usize>,
+    handshakes: usize,
+    next_scan: u64,
+    ready: Vec<ReadyEvent>,
+    events: Vec<Event>,
+    last_error: Option<String>,
+}
+
+impl<T: ClientProtocol> ClientPool<T> {
+    pub fn new(clock: Clock, settings: ClientSettings) -> io::Result<ClientPool<T>> {
+        Ok(ClientPool {
+            clock,
+            poll: Poll::open()?,
+            settings,
+            clients: Vec::new(),
+            dial_queue: VecDeque::new(),
+            handshakes: 0,
+            next_scan: 0,
+            ready: Vec::new(),
+            events: Vec::new(),
+            last_error: None,
+        })
+    }
+
+    /// Adds a client to the dial queue and returns its index.
+    pub fn add(&mut self, server: SocketAddr) -> usize {
+        let index = self.clients.len();
+        self.clients.push(Client {
+            protocol: T::new(&self.settings),
+            pipe: None,
+            state: State::Waiting,
+            server,
+            wants_write: false,
+            last_send: 0,
+        });
+        self.dial_queue.push_back(index);
+        index
+    }
+
+    /// Reconnects a client with a new session.
+    pub fn reset_session(&mut self, index: usize) {
+        self.clients[index].protocol = T::new(&self.settings);
+        self.clients[index].pipe = None;
+        self.clients[index].state = State::Waiting;
+        self.dial_queue.push_back(index);
+    }
+
+    /// Reconnects a client to `server`. The client keeps its session if the protocol allows that.
+    pub fn redial(&mut self, index: usize, server: SocketAddr) {
+        self.clients[index].server = server;
+        self.clients[index].pipe = None;
+        self.clients[index].state = State::Waiting;
+        self.dial_queue.push_back(index);
+    }
+
+    pub fn server(&self, index: usize) -> SocketAddr {
+        self.clients[index].server
+    }
+
+    /// Drops a connection without ending its session.
+    pub fn disconnect(&mut self, index: usize) {
+        self.end_handshake(index);
+        self.clients[index].pipe = None;
+        self.clients[index].state = State::Closed;
+    }
+
+    /// Stops reading from a client's connection. The pool still reports `Disconnected` if the server closes it.
+    pub fn stop_reading(&mut self, index: usize) {
+        if let Some(pipe) = &self.clients[index].pipe {
+            let _ = self.poll.watch_close_only(pipe.socket(), index);
+        }
+    }
+
+    /// The time of the client's last send.
+    pub fn last_send(&self, index: usize) -> u64 {
+        self.clients[index].last_send
+    }
+
+    pub fn take_error(&mut self) -> String {
+        self.last_error.take().unwrap_or_else(|| "no answer".into())
+    }
+
+    /// Sends a request, or drops it if the client is not connected.
+    pub fn send(&mut self, index: usize, request: Request<'_>, tag: u32) {
+        let client = &mut self.clients[index];
+        if let (Some(pipe), State::Ready) = (&mut client.pipe, client.state) {
+            client.protocol.encode(request, tag, &mut pipe.out);
+            self.flush(index);
+        }
+    }
+
+    /// Waits for events, at most until `deadline`, and appends them.
+    pub fn turn(&mut self, deadline: u64, events: &mut Vec<ClientEvent>) -> io::Result<()> {
+        let now = self.clock.now();
+        self.dial(events);
+        if now >= self.next_scan {
+            self.next_scan = now + HEARTBEAT_SCAN_INTERVAL;
+            self.send_heartbeats(now);
+        }
+        let wait = deadline.min(self.next_scan).saturating_sub(self.clock.now());
+        self.poll.wait(Some(wait), &mut self.ready)?;
+        let mut ready = std::mem::take(&mut self.ready);
+        for event in ready.drain(..) {
+            self.on_ready(event, events);
+        }
+        self.ready = ready;
+        Ok(())
+    }
+
+    fn dial(&mut self, events: &mut Vec<ClientEvent>) {
+        while self.handshakes < HANDSHAKES_MAX
+            && let Some(index) = self.dial_queue.pop_front()
+        {
+            let client = &mut self.clients[index];
+            let tls = self.settings.access.tls.as_ref();
+            let result =
+                BufferedSocket::connect_with_capacity(client.server, tls, BUFFER_BYTES).and_then(|pipe| {
+                    self.poll.add(pipe.socket(), index, true)?;
+                    Ok(pipe)
+                });
+            self.handshakes += 1;
+            client.state = State::Connecting;
+            match result {
+                Ok(pipe) => client.pipe = Some(pipe),
+                Err(error) => self.on_disconnect(index, error.to_string(), events),
+            }
+        }
+    }
+
+    /// Sends a heartbeat on each connection that has been idle for a third of the session timeout, or at most 8 seconds.
+    fn send_heartbeats(&mut self, now: u64) {
+        let interval = u64::from(self.settings.session_ms) * MILLI / 3;
+        for index in 0..self.clients.len() {
+            let client = &mut self.clients[index];
+            if client.state == State::Ready
+                && now.saturating_sub(client.last_send) + HEARTBEAT_SCAN_INTERVAL > interval.min(8 * SECOND)
+                && let Some(pipe) = &mut client.pipe
+            {
+                client.protocol.heartbeat(&mut pipe.out);
+                client.last_send = now;
+                self.flush(index);
+            }
+        }
+    }
+
+    fn flush(&mut self, index: usize) {
+        let client = &mut self.clients[index];
+        let Some(pipe) = &mut client.pipe else { return };
+        client.last_send = self.clock.now();
+        // A broken socket is handled by the next read.
+        let is_flushed = pipe.flush().unwrap_or(true);
+        if is_flushed == client.wants_write {
+            client.wants_write = !is_flushed;
+            let _ = self.poll.modify(pipe.socket(), index, !is_flushed);
+        }
+    }
+
+    fn on_ready(&mut self, event: ReadyEvent, events: &mut Vec<ClientEvent>) {
+        let index = event.token;
+        let client = &mut self.clients[index];
+        let Some(pipe) = &mut client.pipe else { return };
+        if client.state == State::Connecting {
+            if let Err(error) = pipe.check_connected() {
+                return self.on_disconnect(index, error.to_string(), events);
+            }
+            client.protocol.handshake(&mut pipe.out);
+            client.state = State::Handshaking;
+            client.wants_write = true; // `dial` registered the socket for writability.
+            return self.flush(index);
+        }
+        if !event.writable && !event.readable {
+            return self.on_disconnect(index, "the server closed the connection".into(), events);
+        }
+        if event.writable && client.wants_write {
+            self.flush(index);
+        }
+        if !event.readable {
+            return;
+        }
+        let Some(pipe) = &mut self.clients[index].pipe else { return };
+        match pipe.fill() {
+            Ok(FillResult::Data) => self.receive(index, events),
+            Ok(FillResult::WouldBlock) => {}
+            Ok(FillResult::Closed) => {
+                self.on_disconnect(index, "the server closed the connection".into(), events)
+            }
+            Err(error) => self.on_disconnect(index, error.to_string(), events),
+        }
+    }
+
+    fn receive(&mut self, index: usize, events: &mut Vec<ClientEvent>) {
+        let now = self.clock.now();
+        let client = &mut self.clients[index];
+        let Some(pipe) = &mut client.pipe else { return };
+        let (input, out) = pipe.buffers();
+        match client.protocol.decode(input, out, &mut self.events) {
+            Ok(consumed) => pipe.consume(consumed),
+            Err(error) => {
+                self.events.clear();
+                return self.on_disconnect(index, error.0, events);
+            }
+        }
+        let needs_flush = pipe.has_output() && !client.wants_write;
+        let mut decoded = std::mem::take(&mut self.events);
+        for event in decoded.drain(..) {
+            if matches!(event, Event::Done { tag: NO_TAG, .. }) {
+                continue;
+            }
+            if event == Event::Ready {
+                self.end_handshake(index);
+                self.clients[index].state = State::Ready;
+            }
+            events.push(ClientEvent { client: index, event, time: now });
+        }
+        self.events = decoded;
+        if needs_flush {
+            self.flush(index);
+        }
+    }
+
+    fn end_handshake(&mut self, index: usize) {
+        if matches!(self.clients[index].state, State::Connecting | State::Handshaking) {
+            self.handshakes -= 1;
+        }
+    }
+
+    fn on_disconnect(&mut self, index: usize, reason: String, events: &mut Vec<ClientEvent>) {
+        self.last_error = Some(format!("{}: {reason}", self.clients[index].server));
+        self.disconnect(index);
+        events.push(ClientEvent { client: index, event: Event::Disconnected, time: self.clock.now() });
+    }
+}

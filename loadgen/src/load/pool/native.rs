@@ -1,0 +1,309 @@
+//! The pool's client for quorate's native protocol. Watches persist until they are cancelled. A lock is a leased key that is
+//! created only if it is absent.
+
+use std::collections::HashMap;
+
+use quorate_protocol::ops::{
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, RangeResult, Record, Step,
+    Target, Txn, reply_flag as flags,
+};
+use quorate_protocol::reply::{Reply, Status};
+use quorate_protocol::wire::{self, RequestKind as Kind, ResponseKind};
+
+use super::{
+    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
+    prefix_range,
+};
+use crate::wire::DecodeError;
+use crate::wire::native::Connection;
+
+/// The first request id for watches. Other requests use their 32-bit tag as the id.
+const FIRST_WATCH_ID: u64 = 1 << 32;
+
+pub struct NativeClient {
+    settings: ClientSettings,
+    connection: Connection,
+    next_watch: u64,
+    /// The active watches by request id, each with its tag and whether it is one-shot.
+    watches: HashMap<u64, (u32, bool)>,
+    lease: u64,
+    /// The tags of pending lease grants, lock attempts and compare-and-swaps, whose replies need further parsing.
+    grant_tags: Vec<u32>,
+    lock_tags: Vec<u32>,
+    cas_tags: Vec<u32>,
+}
+
+impl ClientProtocol for NativeClient {
+    const ONE_SHOT: bool = false;
+    const REPORTS_EVERY_CHANGE: bool = true;
+
+    fn new(settings: &ClientSettings) -> NativeClient {
+        NativeClient {
+            settings: settings.clone(),
+            connection: Connection::default(),
+            next_watch: FIRST_WATCH_ID,
+            watches: HashMap::new(),
+            lease: 0,
+            grant_tags: Vec::new(),
+            lock_tags: Vec::new(),
+            cas_tags: Vec::new(),
+        }
+    }
+
+    fn handshake(&mut self, out: &mut Vec<u8>) {
+        self.watches.clear();
+        (self.grant_tags, self.lock_tags, self.cas_tags) = Default::default();
+        self.connection.handshake(out);
+    }
+
+    fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
+        let put =
+            |key: &str, lease| Put { key: key.into(), value: self.settings.value.clone(), lease, flags: 0 };
+        let mut request_id = u64::from(tag);
+        let (kind, body) = match request {
+            Request::OpenSession => {
+                self.grant_tags.push(tag);
+                let ttl_s = u64::from(self.settings.session_ms).div_ceil(1000);
+                (Kind::Write, Op::Grant(Grant { lease: 0, ttl_s }).encode())
+            }
+            Request::KeepAlive => (Kind::KeepAlive, self.lease.to_le_bytes().to_vec()),
+            Request::Create { key, ephemeral: true } => (Kind::Write, Op::Put(put(key, self.lease)).encode()),
+            Request::Create { key, ephemeral: false } | Request::Put(key) => {
+                (Kind::Write, Op::Put(put(key, 0)).encode())
+            }
+            Request::Acquire(key) => {
+                let (end, compare_op) = (Vec::new(), CompareOp::Equal);
+                let is_absent = Compare { key: key.into(), end, op: compare_op, target: Target::Create(0) };
+                let then = vec![Step::Put(put(key, self.lease))];
+                self.lock_tags.push(tag);
+                let node = Node { compares: vec![is_absent], then, otherwise: Vec::new() };
+                (Kind::Write, Op::Txn(Txn { nodes: vec![node] }).encode())
+            }
+            Request::Delete(key) => {
+                let delete = Delete { key: key.into(), ..Delete::default() };
+                (Kind::Write, Op::Delete(delete).encode())
+            }
+            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
+                request_id = self.next_watch;
+                self.next_watch += 1;
+                let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
+                self.watches.insert(request_id, (tag, once));
+                let (key, end) = match request {
+                    Request::WatchPrefix { .. } => prefix_range(key),
+                    _ => (key.into(), Vec::new()),
+                };
+                (Kind::Watch, HistoryQuery { key, end, ..HistoryQuery::default() }.encode())
+            }
+            Request::Get { key, revision, stale } => {
+                let range = Range { key: key.into(), revision, ..Range::default() };
+                (read_kind(stale), Query::Range(range).encode())
+            }
+            Request::List { prefix: key, limit, stale } => {
+                let (key, end) = prefix_range(key);
+                (read_kind(stale), Query::Range(Range { key, end, limit, ..Range::default() }).encode())
+            }
+            Request::Multi(ops) => {
+                let step = |op: &MultiOp<'_>| match *op {
+                    MultiOp::Get(key) => Step::Range(Range { key: key.into(), ..Range::default() }),
+                    MultiOp::Page(key, limit) => {
+                        Step::Range(Range { key: key.into(), end: vec![0], limit, ..Range::default() })
+                    }
+                    MultiOp::Create(key) | MultiOp::Put(key) => Step::Put(put(key, 0)),
+                };
+                let then = ops.iter().map(step).collect();
+                let node = Node { compares: Vec::new(), then, otherwise: Vec::new() };
+                (Kind::Write, Op::Txn(Txn { nodes: vec![node] }).encode())
+            }
+            Request::CompareAndSwap { key, revision, is_put } => {
+                self.cas_tags.push(tag);
+                let (target, end) = (Target::Mod(revision), Vec::new());
+                let is_unchanged = Compare { key: key.into(), end, op: CompareOp::Equal, target };
+                let then = match is_put {
+                    true => Step::Put(put(key, 0)),
+                    false => Step::Delete(Delete { key: key.into(), ..Delete::default() }),
+                };
+                let get = Step::Range(Range { key: key.into(), ..Range::default() });
+                let node = Node { compares: vec![is_unchanged], then: vec![then], otherwise: vec![get] };
+                (Kind::Write, Op::Txn(Txn { nodes: vec![node] }).encode())
+            }
+            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            Request::Consul(_) | Request::Etcd(_) => return,
+            Request::Count(_) | Request::CloseSession => (Kind::Ping, Vec::new()),
+        };
+        wire::put_frame(out, kind as u8, request_id, &body);
+    }
+
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
+        let (mut rest, was_ready) = (input, self.connection.ready);
+        while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
+            let watch = self.watches.get(&header.request_id).copied();
+            let tag = watch.map_or(header.request_id as u32, |(tag, _)| tag);
+            match ResponseKind::from_byte(header.kind) {
+                Some(ResponseKind::Reply) => {
+                    let reply = Reply::decode(&mut { body })
+                        .ok_or_else(|| DecodeError("a reply that does not parse".into()))?;
+                    let (code, value) = self.on_reply(tag, &reply);
+                    events.push(Event::Done { tag, code, value });
+                }
+                Some(ResponseKind::Error) => {
+                    let code = body.first_chunk().map_or(-1, |code| i32::from(u16::from_le_bytes(*code)));
+                    events.push(Event::Done { tag, code, value: 0 });
+                }
+                Some(ResponseKind::Event) => match watch {
+                    Some((_, true)) => {
+                        self.watches.remove(&header.request_id);
+                        let watch_id = header.request_id.to_le_bytes();
+                        wire::put_frame(out, Kind::CancelWatch as u8, 0, &watch_id);
+                        events.push(Event::WatchFired);
+                    }
+                    Some((_, false)) => events.push(Event::WatchFired),
+                    None => {} // Sent before the server knew of the cancellation.
+                },
+                Some(ResponseKind::WatchEnded) if watch.is_none() => {}
+                Some(ResponseKind::WatchEnded) => return Err(DecodeError("the server ended a watch".into())),
+                Some(ResponseKind::LeaseExpired) => {}
+                _ => return Err(DecodeError("the server does not answer as quorate does".into())),
+            }
+        }
+        if !was_ready && self.connection.ready {
+            events.push(Event::Ready);
+        }
+        Ok(input.len() - rest.len())
+    }
+
+    fn heartbeat(&mut self, out: &mut Vec<u8>) {
+        if self.lease > 0 {
+            return self.encode(Request::KeepAlive, NO_TAG, out);
+        }
+        wire::put_frame(out, Kind::Ping as u8, 0, &[]);
+    }
+}
+
+impl NativeClient {
+    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, this is the key's current revision.
+    fn on_reply(&mut self, tag: u32, reply: &Reply<'_>) -> (i32, i64) {
+        let is_grant = remove_tag(&mut self.grant_tags, tag);
+        let is_lock = remove_tag(&mut self.lock_tags, tag);
+        let is_cas = remove_tag(&mut self.cas_tags, tag);
+        if reply.status != Status::Ok {
+            return (reply.status as i32, 0);
+        }
+        let failed = reply.flags & flags::SUCCEEDED == 0;
+        if is_cas && failed {
+            let range = Reply::decode(&mut { reply.body });
+            let record = range.and_then(|range| Record::decode(&mut RangeResult::parse(range.body)?.bytes));
+            return (REVISION_MISMATCH, record.map_or(0, |record| record.mod_revision as i64));
+        }
+        if is_grant {
+            self.lease = reply.body.first_chunk().map_or(0, |lease| u64::from_le_bytes(*lease));
+        }
+        (if is_lock && failed { LOCK_HELD } else { 0 }, reply.revision as i64)
+    }
+}
+
+fn read_kind(stale: bool) -> Kind {
+    if stale { Kind::ReadLocal } else { Kind::Read }
+}
+
+fn remove_tag(tags: &mut Vec<u32>, tag: u32) -> bool {
+    let index = tags.iter().position(|pending| *pending == tag);
+    index.map(|index| tags.swap_remove(index)).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::ops::{ArchivedOp, Write};
+    use quorate_protocol::reply;
+
+    use super::*;
+
+    fn frame(kind: ResponseKind, request_id: u64, status: Status, flags: u16, body: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        wire::put_frame_with(&mut out, kind as u8, request_id, |out| {
+            let start = reply::begin(out);
+            out.extend_from_slice(body);
+            reply::finish(out, start, status, flags, 5);
+        });
+        out
+    }
+
+    #[test]
+    fn a_lock_is_attached_to_the_lease_and_a_fired_watch_is_cancelled() {
+        let mut native = NativeClient::new(&ClientSettings {
+            value: Vec::new(),
+            session_ms: 4500,
+            access: Default::default(),
+        });
+        native.connection.ready = true;
+        let (mut out, mut events) = (Vec::new(), Vec::new());
+        native.encode(Request::OpenSession, 1, &mut out);
+        let granted =
+            frame(ResponseKind::Reply, 1, Status::Ok, 0, &[7u64.to_le_bytes(), 5u64.to_le_bytes()].concat());
+        native.decode(&granted, &mut out, &mut events).expect("valid");
+        out.clear();
+        native.encode(Request::Acquire("lock"), 2, &mut out);
+        let write = Write::open(&out[wire::HEADER_BYTES..]).expect("an archive");
+        let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
+        let quorate_protocol::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else { panic!("no put") };
+        assert_eq!((put.lease.to_native(), txn.nodes[0].compares.len()), (7, 1));
+        native.encode(Request::Acquire("lock"), 3, &mut out);
+        let responses = [
+            frame(ResponseKind::Reply, 2, Status::Ok, flags::SUCCEEDED, &[]),
+            frame(ResponseKind::Reply, 3, Status::Ok, 0, &[]),
+        ];
+        native.decode(&responses.concat(), &mut out, &mut events).expect("valid");
+        native.encode(Request::WatchOnce("lock"), 4, &mut out);
+        native
+            .decode(&frame(ResponseKind::Reply, FIRST_WATCH_ID, Status::Ok, 0, &[]), &mut out, &mut events)
+            .expect("valid");
+        out.clear();
+        let event = frame(ResponseKind::Event, FIRST_WATCH_ID, Status::Ok, 0, &[]);
+        native.decode(&[event.clone(), event].concat(), &mut out, &mut events).expect("valid");
+        assert_eq!(out[5], Kind::CancelWatch as u8);
+        assert_eq!(out.len(), wire::HEADER_BYTES + 8, "once");
+        native
+            .decode(
+                &frame(ResponseKind::WatchEnded, FIRST_WATCH_ID, Status::Ok, 0, &[]),
+                &mut out,
+                &mut events,
+            )
+            .expect("valid");
+        let done = |tag, code| Event::Done { tag, code, value: 5 };
+        assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired]);
+    }
+
+    #[test]
+    fn failed_cas_returns_the_current_revision() {
+        let mut native = NativeClient::new(&ClientSettings {
+            value: Vec::new(),
+            session_ms: 4500,
+            access: Default::default(),
+        });
+        native.connection.ready = true;
+        let (mut out, mut events) = (Vec::new(), Vec::new());
+        native.encode(Request::CompareAndSwap { key: "k", revision: 3, is_put: true }, 1, &mut out);
+        native.encode(Request::CompareAndSwap { key: "k", revision: 0, is_put: false }, 2, &mut out);
+        let mut range_body = [1u64.to_le_bytes().to_vec(), vec![1, 0, 0, 0, 0, 0, 0, 0]].concat();
+        [9u64, 2, 1, 0].iter().for_each(|word| range_body.extend_from_slice(&word.to_le_bytes()));
+        range_body.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, b'k', 0, 0, 0, 0, 0, 0, 0]);
+        let mut range = Vec::new();
+        let start = reply::begin(&mut range);
+        range.extend_from_slice(&range_body);
+        reply::finish(&mut range, start, Status::Ok, 0, 5);
+        let responses = [
+            frame(ResponseKind::Reply, 1, Status::Ok, 0, &range),
+            frame(ResponseKind::Reply, 2, Status::Ok, flags::SUCCEEDED, &[]),
+        ];
+        native.decode(&responses.concat(), &mut out, &mut events).expect("valid");
+        let expected = [
+            Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 },
+            Event::Done { tag: 2, code: 0, value: 5 },
+        ];
+        assert_eq!(events, expected);
+    }
+}

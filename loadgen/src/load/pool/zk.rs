@@ -1,0 +1,243 @@
+//! The pool's ZooKeeper client, with sessions, ephemeral znodes and one-shot watches. Replies arrive in request order.
+
+use std::collections::VecDeque;
+
+use super::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
+use crate::wire::DecodeError;
+use crate::wire::zk::session::{
+    CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ, PERSISTENT, PING,
+    Reply, SET_DATA, Session, XID_NOTIFICATION, XID_PING, begin_frame, end_frame, i32_at, put_acl, put_bytes,
+    put_i32,
+};
+
+/// The byte offset of `numChildren` within a Stat.
+const NUM_CHILDREN_OFFSET: usize = 56;
+
+pub struct ZkClient {
+    settings: ClientSettings,
+    session: Session,
+    pending: VecDeque<(u32, i32)>,
+    /// The outstanding pings. A ping has a tag if its reply must be reported as an event.
+    pings: VecDeque<Option<u32>>,
+}
+
+impl ClientProtocol for ZkClient {
+    const ONE_SHOT: bool = true;
+    const REPORTS_EVERY_CHANGE: bool = false;
+
+    fn new(settings: &ClientSettings) -> ZkClient {
+        ZkClient {
+            session: Session::new(&settings.access, settings.session_ms as i32),
+            settings: settings.clone(),
+            pending: VecDeque::new(),
+            pings: VecDeque::new(),
+        }
+    }
+
+    fn handshake(&mut self, out: &mut Vec<u8>) {
+        self.pending.clear();
+        self.pings.clear();
+        self.session.handshake(out);
+    }
+
+    fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
+        let kind = match request {
+            // The handshake has already opened the session.
+            Request::OpenSession | Request::KeepAlive => return self.ping(Some(tag), out),
+            Request::Create { .. } | Request::Acquire(_) => CREATE,
+            Request::Put(_) => SET_DATA,
+            Request::Delete(_) => DELETE,
+            Request::Watch(_) | Request::Get { .. } => GET_DATA,
+            Request::WatchPrefix { .. } | Request::List { .. } => GET_CHILDREN,
+            Request::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Get(_))) => MULTI_READ,
+            Request::Multi(_) => MULTI,
+            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            Request::CompareAndSwap { .. } | Request::Consul(_) | Request::Etcd(_) => return,
+            Request::Count(_) | Request::WatchOnce(_) => EXISTS,
+            Request::CloseSession => CLOSE,
+        };
+        self.pending.push_back((tag, kind));
+        let frame = begin_frame(out, tag as i32, kind);
+        match request {
+            Request::Acquire(key) => {
+                put_bytes(out, key.as_bytes());
+                put_bytes(out, &self.settings.value);
+                put_acl(out, &self.settings.access, EPHEMERAL);
+            }
+            Request::Create { key, ephemeral } => {
+                put_bytes(out, key.as_bytes());
+                put_bytes(out, &self.settings.value);
+                put_acl(out, &self.settings.access, if ephemeral { EPHEMERAL } else { PERSISTENT });
+            }
+            Request::Put(key) => {
+                put_bytes(out, key.as_bytes());
+                put_bytes(out, &self.settings.value);
+                put_i32(out, -1);
+            }
+            Request::Delete(key) => {
+                put_bytes(out, key.as_bytes());
+                put_i32(out, -1);
+            }
+            Request::Watch(key) | Request::WatchOnce(key) | Request::Count(key) => {
+                put_bytes(out, key.as_bytes());
+                out.push(u8::from(matches!(request, Request::Watch(_) | Request::WatchOnce(_))));
+            }
+            Request::Get { key, .. }
+            | Request::List { prefix: key, .. }
+            | Request::WatchPrefix { key, .. } => {
+                put_bytes(out, key.as_bytes());
+                out.push(u8::from(matches!(request, Request::WatchPrefix { .. })));
+            }
+            Request::Multi(ops) => {
+                ops.iter().for_each(|op| self.put_multi_op(op, out));
+                put_multi_header(-1, true, out);
+            }
+            _ => {}
+        }
+        end_frame(out, frame);
+    }
+
+    fn decode(
+        &mut self,
+        input: &[u8],
+        _out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
+        let (mut rest, was_ready) = (input, self.session.ready);
+        while let Some(Reply { xid, err: mut code, body }) = self.session.next_reply(&mut rest)? {
+            match xid {
+                XID_PING => {
+                    if let Some(tag) = self.pings.pop_front().flatten() {
+                        events.push(Event::Done { tag, code: 0, value: 0 });
+                    }
+                }
+                XID_NOTIFICATION => events.push(Event::WatchFired),
+                _ => {
+                    let unexpected_reply = || DecodeError("an unexpected reply".into());
+                    let (tag, kind) = self.pending.pop_front().ok_or_else(unexpected_reply)?;
+                    if code == 0 && kind == MULTI {
+                        code = first_error(body);
+                    }
+                    let has_stat = kind == EXISTS && body.len() >= NUM_CHILDREN_OFFSET + 4;
+                    let value = if has_stat { i64::from(i32_at(body, NUM_CHILDREN_OFFSET)) } else { 0 };
+                    events.push(Event::Done { tag, code, value });
+                }
+            }
+        }
+        if !was_ready && self.session.ready {
+            events.push(Event::Ready);
+        }
+        Ok(input.len() - rest.len())
+    }
+
+    fn heartbeat(&mut self, out: &mut Vec<u8>) {
+        self.ping(None, out);
+    }
+}
+
+/// Writes the MultiHeader that precedes an operation or, with `is_last`, terminates the multi.
+fn put_multi_header(kind: i32, is_last: bool, out: &mut Vec<u8>) {
+    put_i32(out, kind);
+    out.push(u8::from(is_last));
+    put_i32(out, -1);
+}
+
+/// Returns the error code of a multi, or 0. In a failed multi, all results are error results, and those before the failed
+/// operation have code 0.
+fn first_error(body: &[u8]) -> i32 {
+    const RESULT_LEN: usize = 4 + 1 + 4 + 4;
+    let errors = body.chunks_exact(RESULT_LEN).take_while(|op| i32_at(op, 0) == -1);
+    errors.map(|op| i32_at(op, RESULT_LEN - 4)).find(|code| *code != 0).unwrap_or(0)
+}
+
+impl ZkClient {
+    fn put_multi_op(&self, op: &MultiOp<'_>, out: &mut Vec<u8>) {
+        let (kind, key) = match *op {
+            MultiOp::Get(key) | MultiOp::Page(key, _) => (GET_DATA, key),
+            MultiOp::Create(key) => (CREATE, key),
+            MultiOp::Put(key) => (SET_DATA, key),
+        };
+        put_multi_header(kind, false, out);
+        put_bytes(out, key.as_bytes());
+        match kind {
+            GET_DATA => out.push(0),
+            CREATE => {
+                put_bytes(out, &self.settings.value);
+                put_acl(out, &self.settings.access, PERSISTENT);
+            }
+            _ => {
+                put_bytes(out, &self.settings.value);
+                put_i32(out, -1);
+            }
+        }
+    }
+
+    fn ping(&mut self, tag: Option<u32>, out: &mut Vec<u8>) {
+        self.pings.push_back(tag);
+        let frame = begin_frame(out, XID_PING, PING);
+        end_frame(out, frame);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::zk::session::put_i64;
+
+    fn frame(xid: i32, err: i32, body: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_i32(&mut out, 16 + body.len() as i32);
+        put_i32(&mut out, xid);
+        put_i64(&mut out, 9);
+        put_i32(&mut out, err);
+        out.extend_from_slice(body);
+        out
+    }
+
+    #[test]
+    fn a_multi_fails_with_the_code_of_the_failed_operation() {
+        let op = |code: i32| {
+            let mut out = Vec::new();
+            put_multi_header(-1, false, &mut out);
+            put_i32(&mut out, code);
+            out
+        };
+        let mut end = Vec::new();
+        put_multi_header(-1, true, &mut end);
+        assert_eq!(first_error(&[op(0), op(-110), op(-2), end.clone()].concat()), -110);
+        let mut success = Vec::new();
+        put_multi_header(SET_DATA, false, &mut success);
+        success.extend_from_slice(&[0; 68]);
+        assert_eq!(first_error(&[success, end].concat()), 0);
+    }
+
+    #[test]
+    fn decodes_replies_notifications_and_counts() {
+        let mut zk = ZkClient::new(&ClientSettings {
+            value: vec![b'v'; 3],
+            session_ms: 9000,
+            access: Default::default(),
+        });
+        let (mut out, mut events) = (Vec::new(), Vec::new());
+        zk.handshake(&mut out);
+        let mut input = Vec::new();
+        put_i32(&mut input, 37);
+        input.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0x23, 0x28, 0, 0, 0, 0, 0, 0, 0, 5]);
+        put_bytes(&mut input, &[9; 16]);
+        input.push(0);
+        assert_eq!(zk.decode(&input, &mut out, &mut events).expect("valid"), input.len());
+        zk.encode(Request::Watch("/a"), 7, &mut out);
+        zk.encode(Request::Count("/a"), 8, &mut out);
+        let mut stat = [0; 68];
+        stat[NUM_CHILDREN_OFFSET + 3] = 5;
+        let input = [frame(XID_NOTIFICATION, 0, &[0; 8]), frame(7, -101, &[]), frame(8, 0, &stat)].concat();
+        zk.decode(&input, &mut out, &mut events).expect("valid");
+        let expected = [
+            Event::Ready,
+            Event::WatchFired,
+            Event::Done { tag: 7, code: -101, value: 0 },
+            Event::Done { tag: 8, code: 0, value: 5 },
+        ];
+        assert_eq!(events, expected);
+    }
+}

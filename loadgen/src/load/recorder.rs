@@ -1,0 +1,214 @@
+//! Records the measurements of one thread. An operation belongs to the measurement window if its intended start time does. A
+//! success counts towards the throughput of the second in which it finished. An operation that never finishes counts as a
+//! failure, with its age as its latency.
+
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use crate::check::history::HistoryWriter;
+use crate::clock::SECOND;
+use crate::load::record::{CODE_UNSENT, GapTracker, OpStats, Stats, record};
+use crate::wire::{FinishedOp, Op, OpKind, Verdict};
+
+/// One thread's measurements for one second.
+pub struct Tick {
+    /// The start time of this second. During the warm-up, it precedes the window.
+    pub start: u64,
+    pub stats: Box<Stats>,
+}
+
+/// An operation that failed during the preload.
+#[derive(Clone, Copy, Debug)]
+pub struct FailedOp {
+    pub op: Op,
+    pub verdict: Verdict,
+}
+
+pub struct Recorder {
+    stats: Box<Stats>,
+    window: (u64, u64),
+    next_tick: u64,
+    tick_start: u64,
+    ticks: Sender<Tick>,
+    gap_tracker: Arc<GapTracker>,
+    /// In an open loop, the service time (from the actual send) is recorded in addition to the latency (from the intended start).
+    is_open_loop: bool,
+    pub history_writer: Option<HistoryWriter>,
+    /// The failed operations. `Some` only during the preload.
+    pub failures: Option<Vec<FailedOp>>,
+    /// The stamp of the last value read. Updated only during the preload.
+    pub last_stamp: u64,
+}
+
+impl Recorder {
+    pub fn new(
+        is_open_loop: bool,
+        ticks: Sender<Tick>,
+        gap_tracker: Arc<GapTracker>,
+        history_writer: Option<HistoryWriter>,
+    ) -> Recorder {
+        Recorder {
+            stats: Box::default(),
+            window: (u64::MAX, u64::MAX),
+            next_tick: u64::MAX,
+            tick_start: 0,
+            ticks,
+            gap_tracker,
+            is_open_loop,
+            history_writer,
+            failures: None,
+            last_stamp: 0,
+        }
+    }
+
+    /// Starts recording, with one tick per second from `origin`. The window must start a whole number of seconds after `origin`.
+    pub fn begin(&mut self, origin: u64, window: (u64, u64)) {
+        self.window = window;
+        self.tick_start = origin;
+        self.next_tick = origin + SECOND;
+        *self.stats = Stats::default();
+    }
+
+    pub fn next_tick(&self) -> u64 {
+        self.next_tick
+    }
+
+    fn in_window(&self, time: u64) -> bool {
+        (self.window.0..self.window.1).contains(&time)
+    }
+
+    pub fn on_send(&mut self, intended_at: u64, queued: bool, late: bool) {
+        if self.in_window(intended_at) {
+            self.stats.sends += 1;
+            self.stats.queued += u64::from(queued);
+            self.stats.late_sends += u64::from(late);
+        }
+    }
+
+    pub fn on_end(&mut self, finished: &FinishedOp) {
+        let ok = finished.verdict == Verdict::Ok;
+        if let Some(failures) = &mut self.failures {
+            self.last_stamp = finished.stamp;
+            if !ok {
+                failures.push(FailedOp { op: finished.op, verdict: finished.verdict });
+            }
+        }
+        if let Some(history_writer) = &mut self.history_writer {
+            history_writer.on_end(finished);
+        }
+        let (began_in_window, ended_in_window) =
+            (self.in_window(finished.intended_at), self.in_window(finished.finished_at));
+        let op_stats = stats_for(&mut self.stats, finished.op.kind);
+        if began_in_window {
+            record(&mut op_stats.latency, finished.finished_at.saturating_sub(finished.intended_at));
+            if self.is_open_loop {
+                record(&mut op_stats.service_time, finished.finished_at - finished.sent_at);
+            }
+        }
+        match finished.verdict {
+            Verdict::Ok => {
+                // Count successes during the warm-up too. Its rate is displayed, although its latencies are not recorded.
+                op_stats.ok += 1;
+                if began_in_window && matches!(finished.op.kind, OpKind::Rmw | OpKind::CompareAndSwap) {
+                    self.stats.retries += finished.stamp;
+                }
+                if ended_in_window && !finished.op.kind.is_read() {
+                    self.gap_tracker.on_write(finished.finished_at);
+                }
+            }
+            Verdict::Failed(code) | Verdict::Unknown(code) if began_in_window => {
+                op_stats.errors += 1;
+                *self.stats.error_codes.entry(code).or_default() += 1;
+            }
+            _ => {}
+        }
+    }
+
+    /// Records that a server temporarily rejected an operation, which will be retried.
+    pub fn on_rejection(&mut self, intended_at: u64) {
+        self.stats.rejected += u64::from(self.in_window(intended_at));
+    }
+
+    /// Records an operation that was due but was never sent, because no slot became free.
+    pub fn on_unsent(&mut self, op: &Op, intended_at: u64, now: u64) {
+        if self.in_window(intended_at) {
+            let op_stats = stats_for(&mut self.stats, op.kind);
+            record(&mut op_stats.latency, now.saturating_sub(intended_at));
+            op_stats.errors += 1;
+            self.stats.unsent += 1;
+            *self.stats.error_codes.entry(CODE_UNSENT).or_default() += 1;
+        }
+    }
+
+    pub fn on_disconnect(&mut self) {
+        self.stats.reconnects += 1;
+    }
+
+    pub fn on_bytes(&mut self, bytes_in: u64, bytes_out: u64) {
+        self.stats.bytes_in += bytes_in;
+        self.stats.bytes_out += bytes_out;
+    }
+
+    pub fn tick(&mut self, now: u64) {
+        self.flush();
+        self.tick_start = self.next_tick;
+        while self.next_tick <= now {
+            self.next_tick += SECOND;
+        }
+    }
+
+    /// Sends the counts since the last tick to the main thread.
+    pub fn flush(&mut self) {
+        let stats = std::mem::take(&mut self.stats);
+        // The main thread drops the receiver only when the whole run has failed.
+        let _ = self.ticks.send(Tick { start: self.tick_start, stats });
+    }
+
+    pub fn end(&mut self) {
+        self.flush();
+        self.next_tick = u64::MAX;
+        self.window = (u64::MAX, u64::MAX);
+    }
+}
+
+fn stats_for(stats: &mut Stats, kind: OpKind) -> &mut OpStats {
+    if kind.is_read() { &mut stats.read } else { &mut stats.write }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    fn finished_op(intended_at: u64, now: u64, verdict: Verdict) -> FinishedOp {
+        let op = Op { kind: OpKind::Write, key: 1, stamp: 1 };
+        FinishedOp {
+            client: 0,
+            op,
+            intended_at,
+            sent_at: intended_at,
+            finished_at: now,
+            verdict,
+            revision: 0,
+            stamp: 0,
+        }
+    }
+
+    #[test]
+    fn an_operation_belongs_to_the_window_by_its_intended_start() {
+        let (sender, receiver) = channel();
+        let mut recorder = Recorder::new(true, sender, Arc::default(), None);
+        recorder.begin(0, (SECOND, 2 * SECOND));
+        recorder.on_end(&finished_op(SECOND - 1, SECOND + 5, Verdict::Ok)); // In the warm-up.
+        recorder.on_end(&finished_op(SECOND + 1, SECOND + 1_000_000, Verdict::Ok));
+        // Finishes after the window, but still counts.
+        recorder.on_end(&finished_op(2 * SECOND - 1, 3 * SECOND, Verdict::Unknown(-4)));
+        recorder.on_end(&finished_op(2 * SECOND, 3 * SECOND, Verdict::Ok));
+        recorder.end();
+        let stats = receiver.recv().expect("a tick").stats;
+        assert_eq!(stats.write.latency.len(), 2);
+        assert_eq!(stats.write.latency.max() / 1_000_000, 1000);
+        assert_eq!((stats.write.errors, stats.error_codes[&-4]), (1, 1));
+    }
+}

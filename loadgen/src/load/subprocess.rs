@@ -1,0 +1,316 @@
+//! Generates load from several processes. The parent sends commands to each child's standard input. The child reports finished
+//! steps and per-second measurements on its standard output. All processes share one time origin, so their histograms, write gaps
+//! and histories can be merged.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, Scope};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+
+use crate::clock::{Clock, SECOND};
+use crate::cluster::procfs;
+use crate::load::record::{GapTracker, SerializedStats};
+use crate::load::recorder::Tick;
+use crate::load::run::{RunError, Shared, run_worker};
+use crate::load::worker::SETUP_STEPS;
+use crate::plan::Plan;
+use crate::types::Protocol;
+use crate::wire::Driver;
+use crate::wire::access::{Credentials, SecurityConfig};
+use crate::wire::consul::ConsulDriver;
+use crate::wire::dns::DnsDriver;
+use crate::wire::etcd::EtcdDriver;
+use crate::wire::native::NativeDriver;
+use crate::wire::zk::ZkDriver;
+
+/// The first line that a child reads.
+#[derive(Serialize, Deserialize)]
+struct ChildConfig {
+    plan: Plan,
+    credentials: Credentials,
+    names: Vec<(String, SocketAddr)>,
+    history: Option<PathBuf>,
+    /// The index of this process.
+    part: usize,
+    /// The machine's monotonic time at which the parent's clock was zero.
+    epoch: u64,
+}
+
+/// The parent's commands after the initial `ChildConfig`, one per line.
+#[derive(Serialize, Deserialize)]
+enum ParentMessage {
+    GoOn,
+    Begin { origin: u64 },
+}
+
+/// A message from a child to the parent, sent as one JSON line.
+#[derive(Serialize, Deserialize)]
+enum ChildMessage {
+    StepDone,
+    Failed(RunError),
+    Tick {
+        from: u64,
+        tally: SerializedStats,
+    },
+    Ended {
+        gaps: Vec<(u64, u64)>,
+        trouble: Option<RunError>,
+        last_trouble: Option<String>,
+        notes: Vec<String>,
+    },
+}
+
+type ChildOutput = BufReader<std::process::ChildStdout>;
+
+/// The parent's handles to its child processes.
+pub struct ProcessPool {
+    pids: Vec<Pid>,
+    children: Mutex<Vec<(Child, ChildStdin, ChildOutput)>>,
+    /// For each finished child, its long intervals without an acknowledged write.
+    gaps: Mutex<Vec<Vec<(u64, u64)>>>,
+}
+
+impl ProcessPool {
+    pub fn spawn(plan: &Plan, history: Option<&PathBuf>, clock: Clock) -> Result<ProcessPool, String> {
+        let program = std::env::current_exe()
+            .map_err(|error| format!("cannot find the loadgen executable: {error}"))?;
+        let mut children = Vec::new();
+        for index in 0..plan.procs {
+            let mut child = Command::new(&program)
+                .arg("part")
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .map_err(|error| format!("{}: {error}", program.display()))?;
+            let config = ChildConfig {
+                plan: plan.clone(),
+                credentials: plan.credentials.clone(),
+                names: plan.names.clone(),
+                history: history.cloned(),
+                part: index,
+                epoch: clock.epoch(),
+            };
+            let mut input = child.stdin.take().expect("piped");
+            let output = BufReader::new(child.stdout.take().expect("piped"));
+            send_message(&mut input, &config).map_err(|error| format!("worker process: {error}"))?;
+            children.push((child, input, output));
+        }
+        let pids = children.iter().map(|(child, ..)| Pid::from_child(child)).collect();
+        Ok(ProcessPool { pids, children: Mutex::new(children), gaps: Mutex::new(Vec::new()) })
+    }
+
+    /// Starts a thread for each child. The thread represents the child at the barriers between the steps of the run.
+    pub fn spawn_proxies<'scope, 'env>(
+        &'env self,
+        scope: &'scope Scope<'scope, 'env>,
+        shared: &'env Shared,
+        tick_tx: &Sender<Tick>,
+    ) {
+        for (child, input, lines) in self.children.lock().expect("no thread panics with it").drain(..) {
+            let tick_tx = tick_tx.clone();
+            scope.spawn(move || self.proxy_child(child, input, lines, shared, tick_tx));
+        }
+    }
+
+    fn proxy_child(
+        &self,
+        mut child: Child,
+        mut input: ChildStdin,
+        mut lines: ChildOutput,
+        shared: &Shared,
+        tick_tx: Sender<Tick>,
+    ) {
+        let child_died = || RunError::Local("a process of this run has died".into());
+        for _ in 0..SETUP_STEPS {
+            let step = match receive_message(&mut lines) {
+                Some(ChildMessage::StepDone) => Ok(()),
+                Some(ChildMessage::Failed(error)) => Err(error),
+                _ => Err(child_died()),
+            };
+            let should_continue = shared.finish_step(step);
+            if !should_continue || send_message(&mut input, &ParentMessage::GoOn).is_err() {
+                let _ = (child.kill(), child.wait());
+                return;
+            }
+        }
+        shared.finish_step(Ok(())); // After this barrier, the main thread has set the start time.
+        let _ =
+            send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
+        loop {
+            match receive_message(&mut lines) {
+                Some(ChildMessage::Tick { from, tally: stats }) => {
+                    let _ = tick_tx.send(Tick { start: from, stats: Box::new(stats.to_stats()) });
+                }
+                Some(ChildMessage::Ended { gaps, trouble: error, last_trouble: last_error, notes }) => {
+                    self.gaps.lock().expect("no thread panics with it").push(gaps);
+                    if let Some(error) = error {
+                        shared.add_note(error.into_message());
+                    }
+                    if last_error.is_some() {
+                        *shared.last_error.lock().expect("no thread panics with it") = last_error;
+                    }
+                    notes.into_iter().for_each(|note| shared.add_note(note));
+                    break;
+                }
+                _ => {
+                    shared.add_note("a process of this run has died; its share is missing".into());
+                    break;
+                }
+            }
+        }
+        let _ = child.wait();
+    }
+
+    pub fn cpu_us(&self) -> u64 {
+        let pids = self.pids.iter().map(|pid| pid.as_raw_nonzero().get() as u32);
+        pids.filter_map(procfs::usage).map(|usage| usage.cpu_us).sum()
+    }
+
+    /// Makes all children stop early and report their measurements.
+    pub fn interrupt(&self) {
+        for &pid in &self.pids {
+            let _ = kill_process(pid, Signal::INT);
+        }
+    }
+
+    /// Kills all children after the run has failed.
+    pub fn kill_all(&self) {
+        for (mut child, ..) in self.children.lock().expect("no thread panics with it").drain(..) {
+            let _ = (child.kill(), child.wait());
+        }
+    }
+
+    /// Returns the length and the start of the longest interval in which no child had a write acknowledged.
+    pub fn longest_gap(&self) -> (u64, u64) {
+        let longest = self.gaps().into_iter().max_by_key(|(from, to)| to - from);
+        longest.map_or((GapTracker::RECORDED_MIN, 0), |(from, to)| (to - from, from))
+    }
+
+    pub fn gaps(&self) -> Vec<(u64, u64)> {
+        let per_child = self.gaps.lock().expect("no thread panics with it");
+        let mut common = per_child.first().cloned().unwrap_or_default();
+        for right in per_child.iter().skip(1) {
+            common = intersect(&common, right);
+        }
+        common
+    }
+}
+
+/// Returns the intersection of two sorted lists of intervals.
+fn intersect(left: &[(u64, u64)], right: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let (mut index, mut intersection) = (0, Vec::new());
+    for &(from, to) in left {
+        while index < right.len() && right[index].1 <= from {
+            index += 1;
+        }
+        let overlapping = right[index..].iter().take_while(|(begin, _)| *begin < to);
+        intersection.extend(overlapping.map(|&(begin, end)| (begin.max(from), end.min(to))));
+    }
+    intersection
+}
+
+fn send_message(writer: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    writer.write_all(&line)?;
+    writer.flush()
+}
+
+fn receive_message<T: for<'a> Deserialize<'a>>(reader: &mut impl BufRead) -> Option<T> {
+    let mut line = String::new();
+    reader.read_line(&mut line).ok().filter(|length| *length > 0)?;
+    serde_json::from_str(&line).ok()
+}
+
+/// The entry point of a child process (`loadgen part`).
+pub fn run_child() -> Result<(), String> {
+    let mut input = io::stdin().lock();
+    let mut config: ChildConfig =
+        receive_message(&mut input).ok_or("this is for processes that `loadgen run --procs` starts")?;
+    config.plan.access = SecurityConfig::load(&config.credentials, config.plan.target, &config.names)?;
+    match config.plan.target {
+        Protocol::Zk => run_child_with::<ZkDriver>(&config, &mut input),
+        Protocol::Native => run_child_with::<NativeDriver>(&config, &mut input),
+        Protocol::Etcd => run_child_with::<EtcdDriver>(&config, &mut input),
+        Protocol::Consul => run_child_with::<ConsulDriver>(&config, &mut input),
+        Protocol::Dns => run_child_with::<DnsDriver>(&config, &mut input),
+    }
+    Ok(())
+}
+
+fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
+    let plan = &config.plan;
+    let clock = Clock::from_epoch(config.epoch);
+    let shared = Shared::new(plan.threads + 1);
+    let gap_tracker = Arc::new(GapTracker::recording());
+    let (tick_tx, ticks) = channel();
+    thread::scope(|scope| {
+        for index in 0..plan.threads {
+            let thread = config.part * plan.threads + index;
+            let (gap_tracker, tick_tx, shared) = (gap_tracker.clone(), tick_tx.clone(), &shared);
+            scope.spawn(move || {
+                run_worker::<D>(plan, config.history.as_ref(), clock, thread, gap_tracker, tick_tx, shared)
+            });
+        }
+        drop(tick_tx);
+        let mut out = io::stdout();
+        let parent_died = || RunError::Local("the parent is gone".into());
+        for _ in 0..SETUP_STEPS {
+            let should_continue = shared.finish_step_with(Ok(()), |all_ok| {
+                let error = shared.error.lock().expect("no thread panics with it").take();
+                let message = if all_ok {
+                    ChildMessage::StepDone
+                } else {
+                    ChildMessage::Failed(error.unwrap_or_else(parent_died))
+                };
+                send_message(&mut out, &message).map_err(|_| parent_died())?;
+                match receive_message(input) {
+                    Some(ParentMessage::GoOn) if all_ok => Ok(()),
+                    _ => Err(parent_died()),
+                }
+            });
+            if !should_continue {
+                return;
+            }
+        }
+        let Some(ParentMessage::Begin { origin }) = receive_message(input) else { std::process::exit(1) };
+        gap_tracker.on_write(origin + plan.warmup * SECOND);
+        shared.origin.store(origin, Ordering::SeqCst);
+        shared.finish_step(Ok(()));
+        while let Ok(tick) = ticks.recv() {
+            let _ = send_message(
+                &mut out,
+                &ChildMessage::Tick { from: tick.start, tally: SerializedStats::from_stats(&tick.stats) },
+            );
+        }
+        gap_tracker.on_write((origin + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
+        let take = |slot: &Mutex<Option<String>>| slot.lock().expect("no thread panics with it").take();
+        let final_message = ChildMessage::Ended {
+            gaps: gap_tracker.recorded_gaps(),
+            trouble: shared.error.lock().expect("no thread panics with it").take(),
+            last_trouble: take(&shared.last_error),
+            notes: std::mem::take(&mut *shared.notes.lock().expect("no thread panics with it")),
+        };
+        let _ = send_message(&mut out, &final_message);
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_overall_gap_is_the_overlap_of_the_gaps_of_all_parts() {
+        let left = [(0, 10), (20, 30), (50, 90)];
+        let right = [(5, 25), (40, 60), (70, 71), (85, 100)];
+        assert_eq!(intersect(&left, &right), [(5, 10), (20, 25), (50, 60), (70, 71), (85, 90)]);
+        assert_eq!(intersect(&left, &[]), []);
+    }
+}

@@ -1,0 +1,98 @@
+//! Removes local directory names from results before publication. Paths below the working directory become relative, and paths
+//! below the home directory begin with `~`.
+
+use std::env;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+/// Folders and their replacements, the longest path first.
+pub struct PathRedactor(Vec<(String, &'static str)>);
+
+impl PathRedactor {
+    pub fn from_env() -> PathRedactor {
+        let home = env::var_os("HOME").map(PathBuf::from);
+        PathRedactor::new([(env::current_dir().ok(), "."), (home, "~"), (Some(env::temp_dir()), "TMP")])
+    }
+
+    fn new(folders: impl IntoIterator<Item = (Option<PathBuf>, &'static str)>) -> PathRedactor {
+        let entries = folders.into_iter().filter_map(|(path, name)| {
+            let path = path?.to_str()?.trim_end_matches('/').to_string();
+            // The root and relative paths reveal nothing.
+            path.starts_with('/').then_some((path, name))
+        });
+        let mut folders: Vec<_> = entries.collect();
+        folders.sort_by_key(|(path, _)| std::cmp::Reverse(path.len()));
+        PathRedactor(folders)
+    }
+
+    pub fn redact_text(&self, text: &str) -> String {
+        self.0.iter().fold(text.to_string(), |text, (path, name)| replace_path(&text, path, name))
+    }
+
+    /// Redacts all strings except the `prefix` field, because ZooKeeper keys look like file paths.
+    pub fn redact_json(&self, value: &Value) -> Value {
+        match value {
+            Value::String(text) => self.redact_text(text).into(),
+            Value::Array(list) => list.iter().map(|item| self.redact_json(item)).collect(),
+            Value::Object(object) => {
+                let field = |(name, value): (&String, &Value)| {
+                    let value = if name == "prefix" { value.clone() } else { self.redact_json(value) };
+                    (name.clone(), value)
+                };
+                Value::Object(object.iter().map(field).collect())
+            }
+            other => other.clone(),
+        }
+    }
+}
+
+/// Replaces `path` with `name`, at path boundaries only. For example, `/a` matches neither `/ab` nor `/x/a`.
+fn replace_path(text: &str, path: &str, name: &str) -> String {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    let mut output = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(offset) = rest.find(path) {
+        let (before, after) = (&rest[..offset], &rest[offset + path.len()..]);
+        output.push_str(before);
+        let starts_at_boundary =
+            !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
+        let ends_at_boundary = !after.bytes().next().is_some_and(is_name_byte);
+        rest = after;
+        match (starts_at_boundary && ends_at_boundary, after.strip_prefix('/')) {
+            (false, _) => output.push_str(path),
+            (true, Some(relative)) if name == "." => rest = relative,
+            (true, _) => output.push_str(name),
+        }
+    }
+    output + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn local_paths_are_replaced_by_placeholders() {
+        let dir = |path: &str| Some(PathBuf::from(path));
+        let redactor = PathRedactor::new([
+            (dir("/src/q/target/data"), "DATA"),
+            (dir("/src/q"), "."),
+            (dir("/"), "~"),
+            (None, "TMP"),
+        ]);
+        for (text, expected) in [
+            ("/src/q/target/release/quorate dev restart 1", "target/release/quorate dev restart 1"),
+            ("--data /src/q/target/data/node-1; cd /src/q", "--data DATA/node-1; cd ."),
+            ("/src/quick /x/src/q /src/q", "/src/quick /x/src/q ."),
+            ("file:/src/q/a and '/src/q/b'", "file:a and 'b'"),
+        ] {
+            assert_eq!(redactor.redact_text(text), expected);
+        }
+        let result = json!({ "plan": { "prefix": "/src/q/k", "command": ["/src/q/x"] }, "ops": 1 });
+        let expected = json!({ "plan": { "prefix": "/src/q/k", "command": ["x"] }, "ops": 1 });
+        assert_eq!(redactor.redact_json(&result), expected);
+    }
+}

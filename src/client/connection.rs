@@ -1,0 +1,178 @@
+//! A connection to one server: sends bytes and receives frames, with deadlines.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_protocol::wire::{
+    self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
+};
+use quorate_tls::Socket;
+use rustls::ClientConfig;
+
+pub(super) struct Connection {
+    socket: Socket,
+    output: Vec<u8>,
+    input: Vec<u8>,
+    /// The number of bytes at the start of `input` that have been parsed.
+    consumed: usize,
+    /// When the server last sent anything.
+    pub(super) last_received: Instant,
+    /// The maximum size of a request body that the server accepts.
+    pub(super) body_max: usize,
+}
+
+/// Buffered output of this size is sent without a `flush`.
+const FLUSH_BYTES: usize = 64 << 10;
+
+/// How long a write may block before the client reads input instead. The server stops reading when its replies are not read, so
+/// blocking indefinitely would deadlock.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(1);
+
+impl Connection {
+    /// Connects and performs the handshake. `hello` carries the exactly-once session to resume, if any, and the newest revision
+    /// that the client has seen.
+    pub(super) fn connect(
+        server: &str,
+        tls: Option<&Arc<ClientConfig>>,
+        hello: Hello,
+        timeout: Duration,
+    ) -> io::Result<Connection> {
+        let deadline = Instant::now() + timeout;
+        let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
+        let mut last_error = io::Error::new(ErrorKind::NotFound, format!("{server} names no address"));
+        for address in server.to_socket_addrs()? {
+            match TcpStream::connect_timeout(&address, timeout) {
+                Ok(stream) => {
+                    return Connection::handshake(Socket::new(stream, host, tls)?, hello, deadline);
+                }
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
+    fn handshake(socket: Socket, hello: Hello, deadline: Instant) -> io::Result<Connection> {
+        socket.stream().set_nodelay(true)?;
+        socket.stream().set_write_timeout(Some(WRITE_TIMEOUT))?;
+        let last_received = Instant::now();
+        let mut conn = Connection {
+            socket,
+            output: Vec::new(),
+            input: Vec::new(),
+            consumed: 0,
+            last_received,
+            body_max: 0,
+        };
+        wire::put_frame(&mut conn.output, RequestKind::Hello as u8, 0, &hello.encode());
+        conn.flush()?;
+        loop {
+            let mut welcome = None;
+            if let Some((header, body)) = conn.next_frame()? {
+                if header.kind == ResponseKind::Welcome as u8 {
+                    welcome = Welcome::decode(body);
+                }
+                if header.kind == ResponseKind::Error as u8
+                    && let Some(error_code) =
+                        body.first_chunk().and_then(|code| ErrorCode::from_code(u16::from_le_bytes(*code)))
+                {
+                    return Err(io::Error::new(ErrorKind::ConnectionRefused, error_code));
+                }
+                let welcome = welcome.ok_or_else(|| invalid_data("no welcome: is this a native door?"))?;
+                conn.body_max = welcome.body_max as usize;
+                return Ok(conn);
+            }
+            if !conn.receive(deadline)? {
+                return Err(io::Error::new(ErrorKind::TimedOut, "no welcome in time"));
+            }
+        }
+    }
+
+    pub(super) fn stream(&self) -> &TcpStream {
+        self.socket.stream()
+    }
+
+    pub(super) fn has_output(&self) -> bool {
+        !self.output.is_empty()
+    }
+
+    /// Buffers a frame. The buffer is sent by `flush`, or when it is large.
+    pub(super) fn write_frame(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.output.extend_from_slice(frame);
+        if self.output.len() >= FLUSH_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        let mut sent = 0;
+        let result = loop {
+            if sent == self.output.len() && !self.socket.has_pending_output() {
+                break Ok(());
+            }
+            let written = match sent == self.output.len() {
+                true => self.socket.flush_tls().map(|()| 0),
+                false => self.socket.write(&self.output[sent..]),
+            };
+            match written {
+                Ok(0) if sent < self.output.len() => break Err(ErrorKind::WriteZero.into()),
+                Ok(count) => sent += count,
+                Err(error) if is_retryable(&error) => {
+                    if let Err(error) = self.receive(Instant::now() + WRITE_TIMEOUT) {
+                        break Err(error);
+                    }
+                }
+                Err(error) => break Err(error),
+            }
+        };
+        self.output.drain(..sent);
+        result
+    }
+
+    /// Waits for input. Returns false if none came before the deadline.
+    pub(super) fn receive(&mut self, deadline: Instant) -> io::Result<bool> {
+        if self.consumed > 0 {
+            self.input.drain(..self.consumed);
+            self.consumed = 0;
+        }
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
+            self.socket.stream().set_read_timeout(Some(remaining))?;
+            let start = self.input.len();
+            self.input.resize(start + FLUSH_BYTES, 0);
+            let result = self.socket.read(&mut self.input[start..]);
+            self.input.truncate(start + *result.as_ref().unwrap_or(&0));
+            match result {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(_) => {
+                    self.last_received = Instant::now();
+                    return Ok(true);
+                }
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if is_retryable(&error) => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the next complete frame.
+    pub(super) fn next_frame(&mut self) -> io::Result<Option<(Header, &[u8])>> {
+        let total = self.input.len();
+        let mut rest = &self.input[self.consumed..];
+        match wire::take_frame(&mut rest, u32::MAX) {
+            Ok(ParseResult::Incomplete(_)) => Ok(None),
+            Ok(ParseResult::Frame(header, body)) => {
+                self.consumed = total - rest.len();
+                Ok(Some((header, body)))
+            }
+            Err(_) => Err(invalid_data("a frame of another version")),
+        }
+    }
+}
+
+fn is_retryable(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+}
+
+fn invalid_data(message: &'static str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, message)
+}

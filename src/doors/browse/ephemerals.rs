@@ -1,0 +1,128 @@
+//! Scans the ephemeral znodes to count them per session and to find lock queues. The scan runs on request, one slice per turn.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use quorate_realms::tree::{Tree, paths};
+
+use super::top::TopN;
+
+/// The maximum number of ephemeral znodes scanned in one turn. `ZNODES_MAX` limits the whole scan.
+const ZNODES_PER_TURN: usize = 1_000;
+const ZNODES_MAX: usize = 200_000;
+/// The maximum number of lock queues that a scan records.
+const QUEUES_MAX: usize = 10_000;
+
+/// The queue of one lock: the number of contenders, the lowest sequence number, and its owner, who holds the lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LockQueue {
+    pub contenders: u64,
+    min_sequence: u64,
+    pub holder: u64,
+}
+
+pub type LockQueues = BTreeMap<Vec<u8>, LockQueue>;
+
+/// Adds the session or lease `owner`, with sequence number `sequence`, to the queue of lock `name`.
+pub fn add_contender(queues: &mut LockQueues, name: &[u8], sequence: u64, owner: u64) {
+    if let Some(queue) = queues.get_mut(name) {
+        queue.contenders += 1;
+        if sequence < queue.min_sequence {
+            (queue.min_sequence, queue.holder) = (sequence, owner);
+        }
+    } else if queues.len() < QUEUES_MAX {
+        queues.insert(name.to_vec(), LockQueue { contenders: 1, min_sequence: sequence, holder: owner });
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct EphemeralScan {
+    /// Sessions by how many ephemerals they have.
+    pub sessions: TopN<u64>,
+    pub queues: LockQueues,
+    /// The scan's position, as session and path. `count` is that session's number of znodes so far.
+    position: (u64, Vec<u8>),
+    count: u64,
+    scanned: usize,
+}
+
+#[derive(Debug, Default)]
+pub struct EphemeralScanner {
+    is_requested: AtomicBool,
+    scan: Mutex<EphemeralScan>,
+    result: Mutex<Option<Arc<EphemeralScan>>>,
+}
+
+impl EphemeralScanner {
+    pub fn request(&self) {
+        self.is_requested.store(true, Ordering::Release);
+    }
+
+    /// Scans the next slice if a scan was requested. Returns false while the scan is unfinished.
+    pub fn poll(&self, tree: &Tree) -> bool {
+        if !self.is_requested.load(Ordering::Acquire) {
+            return true;
+        }
+        let mut scan = self.scan.lock().expect("the lock is not poisoned");
+        if !scan.step(tree) {
+            return false;
+        }
+        *self.result.lock().expect("the lock is not poisoned") = Some(Arc::new(std::mem::take(&mut *scan)));
+        self.is_requested.store(false, Ordering::Release);
+        true
+    }
+
+    /// Takes the result of the last scan.
+    pub fn take(&self) -> Option<Arc<EphemeralScan>> {
+        self.result.lock().expect("the lock is not poisoned").take()
+    }
+}
+
+impl EphemeralScan {
+    /// Scans one slice. Returns true when the scan is finished.
+    fn step(&mut self, tree: &Tree) -> bool {
+        let mut last = None;
+        let mut remaining = ZNODES_PER_TURN;
+        let (session, after) = std::mem::take(&mut self.position);
+        let mut current_session = session;
+        for (session, path) in tree.ephemerals_after(session, &after).take(ZNODES_PER_TURN) {
+            if session != current_session {
+                self.finish_session(current_session);
+                current_session = session;
+            }
+            self.count += 1;
+            if let Some((lock_path, sequence)) = parse_lock_path(path) {
+                add_contender(&mut self.queues, lock_path, sequence, session);
+            }
+            last = Some(path);
+            remaining -= 1;
+        }
+        self.scanned += ZNODES_PER_TURN - remaining;
+        if remaining > 0 || self.scanned >= ZNODES_MAX {
+            self.finish_session(current_session);
+            return true;
+        }
+        self.position = (current_session, last.unwrap_or_default().to_vec());
+        false
+    }
+
+    fn finish_session(&mut self, session: u64) {
+        let count = std::mem::take(&mut self.count);
+        if count > 0 {
+            self.sessions.insert(count, session);
+        }
+    }
+}
+
+/// If the path looks like part of a lock or election recipe, returns the lock's path and the znode's sequence number. Other
+/// sequential ephemeral znodes usually mark group members, which are not waiters.
+pub fn parse_lock_path(path: &[u8]) -> Option<(&[u8], u64)> {
+    const KEYWORDS: [&[u8]; 5] = [b"lock", b"latch", b"lease", b"elect", b"leader"];
+    let (parent, name) = paths::split(path);
+    let digits = name.last_chunk::<10>().filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+    let lowercase = path.to_ascii_lowercase();
+    let is_lock = KEYWORDS.iter().any(|word| lowercase.windows(word.len()).any(|part| part == *word));
+    let sequence = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    is_lock.then_some((parent, sequence))
+}

@@ -1,0 +1,79 @@
+//! Sessions and leases that an operator can close. Closing uses the same log command that their client would send.
+
+use quorate_realms::catalog::ops::Op as Entry;
+use quorate_realms::catalog::permissions::Caller;
+use quorate_realms::catalog::records::Id;
+use quorate_realms::catalog::{self, format_uuid};
+use quorate_realms::kv::ops::{self, Op};
+use quorate_realms::tree;
+use quorate_state::RealmId;
+
+use super::StateView;
+use crate::WriteHeader;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SessionRef {
+    ZkSession(u64),
+    Lease(u64),
+    ConsulSession(Id),
+}
+
+impl SessionRef {
+    /// Parses a session id: a UUID for Consul, a hexadecimal number for ZooKeeper.
+    pub fn parse_session(id: &str) -> Option<SessionRef> {
+        let digits: String = id.chars().filter(|c| *c != '-').collect();
+        match id.len() {
+            36 => {
+                u128::from_str_radix(&digits, 16).ok().map(|id| SessionRef::ConsulSession(id.to_be_bytes()))
+            }
+            _ => u64::from_str_radix(id, 16).ok().map(SessionRef::ZkSession),
+        }
+    }
+
+    pub fn parse_lease(id: &str) -> Option<SessionRef> {
+        u64::from_str_radix(id, 16).ok().map(SessionRef::Lease)
+    }
+
+    /// The command that ends this session or lease, and its payload.
+    pub fn close_command(&self) -> (WriteHeader, Vec<u8>) {
+        let write =
+            |realm, kind| WriteHeader { realm, kind, feature: 0, principal: 0, session: 0, request: 0 };
+        match *self {
+            SessionRef::ZkSession(id) => (
+                WriteHeader { session: id, ..write(RealmId::Tree, tree::ops::kind::CLOSE_SESSION) },
+                Vec::new(),
+            ),
+            SessionRef::Lease(lease) => {
+                let write = WriteHeader { principal: ops::INTERNAL_USER, ..write(RealmId::Kv, ops::WRITE) };
+                (write, Op::Revoke { lease }.encode())
+            }
+            SessionRef::ConsulSession(id) => {
+                let mut payload = vec![0];
+                Caller::write(None, &mut payload);
+                Entry::DestroySession(id).write(&mut payload);
+                let write = write(RealmId::Catalog, catalog::ops::WRITE);
+                (WriteHeader { feature: catalog::LEVEL, ..write }, payload)
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for SessionRef {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            SessionRef::ZkSession(id) => write!(f, "session {id:x}"),
+            SessionRef::Lease(id) => write!(f, "lease {id:x}"),
+            SessionRef::ConsulSession(id) => write!(f, "session {}", format_uuid(id)),
+        }
+    }
+}
+
+impl StateView {
+    pub fn contains(&self, session_ref: &SessionRef) -> bool {
+        match session_ref {
+            SessionRef::ZkSession(id) => self.tree.session(*id).is_some(),
+            SessionRef::Lease(id) => self.keys.has_lease(*id),
+            SessionRef::ConsulSession(id) => self.catalog.session(id).is_some(),
+        }
+    }
+}

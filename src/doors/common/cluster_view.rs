@@ -1,0 +1,64 @@
+//! The node's view of its cluster. The order stage publishes it to all doors.
+
+use std::sync::Arc;
+
+use quorate_base::{ClusterId, Epoch, Nanos, NodeId};
+use quorate_observe::Counter;
+use quorate_realms::{Machine, Member};
+
+/// The cluster's leader, epoch and members as this node sees them. A copy is sent to every edge whenever a field changes.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterView {
+    pub cluster: ClusterId,
+    pub node_id: NodeId,
+    /// `None` during an election, or if this node has no contact with a leader.
+    pub leader: Option<NodeId>,
+    pub epoch: Epoch,
+    /// The current feature level.
+    pub level: u16,
+    pub members: Vec<Member>,
+    pub live: Arc<LiveStatus>,
+}
+
+/// Values that change too often to be sent, and are shared instead.
+#[derive(Debug, Default)]
+pub struct LiveStatus {
+    /// When this node last received a message from a leader.
+    pub leader_contact_at: Counter,
+    /// On the leader: the number of members that are in contact with it.
+    pub followers: Counter,
+    /// The revision of users and roles in the applied state, or 0 if authentication of the `kv` realm is off.
+    pub auth_revision: Counter,
+    /// The value of `Tree::has_acls` in the applied state.
+    pub has_acls: Counter,
+}
+
+impl LiveStatus {
+    /// Publishes which access control is in use. It writes only changes, because the doors read these values for every request.
+    pub fn publish_access_control(&self, machine: &Machine) {
+        let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
+        for (shared, value) in
+            [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())]
+        {
+            if shared.read() != value {
+                shared.set(value);
+            }
+        }
+    }
+}
+
+impl ClusterView {
+    /// Whether the `kv` realm requires a user, as far as this node has applied the log.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.live.auth_revision.read() != 0
+    }
+
+    /// The time since the last contact with a leader, which indicates how stale this node's state may be.
+    pub fn time_since_leader_contact(&self, now: Nanos) -> Nanos {
+        if self.leader == Some(self.node_id) {
+            Nanos(0)
+        } else {
+            now.since(Nanos(self.live.leader_contact_at.read()))
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n + matches).
+//!
+//! It is an AVL tree ordered by range start, so no choice of keys can make it deep. Each node records the range with the greatest
+//! end in its subtree, so a search can skip subtrees that end before the key. The nodes live in one vector and nothing is hashed,
+//! so the order of visits is deterministic.
+
+/// Identifies a range until it is removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Handle(u32);
+
+/// A set of ranges, each with a value.
+#[derive(Debug)]
+pub struct IntervalTree<T> {
+    nodes: Vec<Node<T>>,
+    free: Vec<u32>,
+    root: u32,
+    len: usize,
+}
+
+#[derive(Debug)]
+struct Node<T> {
+    start: Box<[u8]>,
+    /// The exclusive end, or `None` if unbounded.
+    end: Option<Box<[u8]>>,
+    /// `None` if the node is free.
+    value: Option<T>,
+    height: u8,
+    left: u32,
+    right: u32,
+    /// The node with the greatest end in this subtree.
+    max_end_node: u32,
+}
+
+const NONE: u32 = u32::MAX;
+
+impl<T> Default for IntervalTree<T> {
+    fn default() -> IntervalTree<T> {
+        IntervalTree { nodes: Vec::new(), free: Vec::new(), root: NONE, len: 0 }
+    }
+}
+
+impl<T> IntervalTree<T> {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Adds `start..end`, or `start..` if `end` is `None`. Duplicate ranges are allowed.
+    pub fn insert(&mut self, start: &[u8], end: Option<&[u8]>, value: T) -> Handle {
+        let node = Node {
+            start: start.into(),
+            end: end.map(Into::into),
+            value: Some(value),
+            height: 1,
+            left: NONE,
+            right: NONE,
+            max_end_node: NONE,
+        };
+        let index = match self.free.pop() {
+            Some(index) => {
+                self.nodes[index as usize] = node;
+                index
+            }
+            None => {
+                self.nodes.push(node);
+                self.nodes.len() as u32 - 1
+            }
+        };
+        self.update_node(index);
+        self.root = self.insert_node(self.root, index);
+        self.len += 1;
+        Handle(index)
+    }
+
+    /// Removes a range and returns its value, if it exists.
+    pub fn remove(&mut self, handle: Handle) -> Option<T> {
+        let value = self.nodes.get_mut(handle.0 as usize)?.value.take()?;
+        self.root = self.remove_node(self.root, handle.0);
+        let node = &mut self.nodes[handle.0 as usize];
+        (node.start, node.end) = (Box::default(), None);
+        self.free.push(handle.0);
+        self.len -= 1;
+        Some(value)
+    }
+
+    pub fn get(&self, handle: Handle) -> Option<&T> {
+        self.nodes.get(handle.0 as usize)?.value.as_ref()
+    }
+
+    pub fn get_mut(&mut self, handle: Handle) -> Option<&mut T> {
+        self.nodes.get_mut(handle.0 as usize)?.value.as_mut()
+    }
+
+    /// The start and end of a range.
+    pub fn range(&self, handle: Handle) -> Option<(&[u8], Option<&[u8]>)> {
+        let node = self.nodes.get(handle.0 as usize).filter(|node| node.value.is_some())?;
+        Some((&node.start, node.end.as_deref()))
+    }
+
+    /// Iterates over all handles and values in a deterministic order.
+    pub fn iter(&self) -> impl Iterator<Item = (Handle, &T)> {
+        let nodes = self.nodes.iter().enumerate();
+        nodes.filter_map(|(index, node)| Some((Handle(index as u32), node.value.as_ref()?)))
+    }
+
+    /// Calls `visitor` for every range that contains `key`, ordered by range start.
+    pub fn find(&self, key: &[u8], mut visitor: impl FnMut(Handle, &T)) {
+        self.find_in_subtree(self.root, key, &mut visitor);
+    }
+
+    fn find_in_subtree(&self, index: u32, key: &[u8], visitor: &mut impl FnMut(Handle, &T)) {
+        if index == NONE {
+            return;
+        }
+        let node = &self.nodes[index as usize];
+        if !ends_after(&self.nodes[node.max_end_node as usize].end, key) {
+            return;
+        }
+        self.find_in_subtree(node.left, key, visitor);
+        if *node.start <= *key {
+            if ends_after(&node.end, key) {
+                visitor(Handle(index), node.value.as_ref().expect("a node of the tree has its value"));
+            }
+            self.find_in_subtree(node.right, key, visitor);
+        }
+    }
+
+    /// Whether `a` sorts before `b`.
+    fn is_before(&self, a: u32, b: u32) -> bool {
+        (&self.nodes[a as usize].start, a) < (&self.nodes[b as usize].start, b)
+    }
+
+    /// Recomputes a node's `max_end_node` and `height` from its children.
+    fn update_node(&mut self, index: u32) {
+        let node = &self.nodes[index as usize];
+        let mut max_end_node = index;
+        for child in [node.left, node.right] {
+            if child != NONE {
+                let candidate = self.nodes[child as usize].max_end_node;
+                if ends_later(&self.nodes[candidate as usize].end, &self.nodes[max_end_node as usize].end) {
+                    max_end_node = candidate;
+                }
+            }
+        }
+        self.nodes[index as usize].height = 1 + self.height(node.left).max(self.height(node.right));
+        self.nodes[index as usize].max_end_node = max_end_node;
+    }
+
+    fn height(&self, index: u32) -> u8 {
+        self.nodes.get(index as usize).map_or(0, |node| node.height)
+    }
+
+    /// The height of the left subtree minus that of the right one.
+    fn balance_factor(&self, index: u32) -> i16 {
+        let node = &self.nodes[index as usize];
+        i16::from(self.height(node.left)) - i16::from(self.height(node.right))
+    }
+
+    fn child(&mut self, index: u32, is_left: bool) -> &mut u32 {
+        let node = &mut self.nodes[index as usize];
+        if is_left { &mut node.left } else { &mut node.right }
+    }
+
+    /// Moves a child into its parent's place, and returns it.
+    fn rotate(&mut self, index: u32, is_left: bool) -> u32 {
+        let child = *self.child(index, is_left);
+        *self.child(index, is_left) = std::mem::replace(self.child(child, !is_left), index);
+        self.update_node(index);
+        self.update_node(child);
+        child
+    }
+
+    /// Rebalances a subtree after one of its sides has changed, and returns its new root.
+    fn balance(&mut self, index: u32) -> u32 {
+        let balance_factor = self.balance_factor(index);
+        if balance_factor.abs() < 2 {
+            self.update_node(index);
+            return index;
+        }
+        let is_left = balance_factor > 0;
+        let child = *self.child(index, is_left);
+        if self.balance_factor(child) * balance_factor < 0 {
+            *self.child(index, is_left) = self.rotate(child, !is_left);
+        }
+        self.rotate(index, is_left)
+    }
+
+    fn insert_node(&mut self, index: u32, new: u32) -> u32 {
+        if index == NONE {
+            return new;
+        }
+        let is_left = self.is_before(new, index);
+        let child = *self.child(index, is_left);
+        *self.child(index, is_left) = self.insert_node(child, new);
+        self.balance(index)
+    }
+
+    fn remove_node(&mut self, index: u32, target: u32) -> u32 {
+        assert_ne!(index, NONE, "a range with a value stands in the tree");
+        let (left, right) = (self.nodes[index as usize].left, self.nodes[index as usize].right);
+        if index == target {
+            if right == NONE {
+                return left;
+            }
+            let mut successor = right;
+            while self.nodes[successor as usize].left != NONE {
+                successor = self.nodes[successor as usize].left;
+            }
+            self.nodes[successor as usize].right = self.remove_node(right, successor);
+            self.nodes[successor as usize].left = left;
+            return self.balance(successor);
+        }
+        if self.is_before(target, index) {
+            self.nodes[index as usize].left = self.remove_node(left, target);
+        } else {
+            self.nodes[index as usize].right = self.remove_node(right, target);
+        }
+        self.balance(index)
+    }
+}
+
+/// Whether a range with this end may hold `key`.
+fn ends_after(end: &Option<Box<[u8]>>, key: &[u8]) -> bool {
+    end.as_ref().is_none_or(|end| **end > *key)
+}
+
+fn ends_later(a: &Option<Box<[u8]>>, b: &Option<Box<[u8]>>) -> bool {
+    match (a, b) {
+        (_, None) => false,
+        (None, Some(_)) => true,
+        (Some(a), Some(b)) => a > b,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::Rng;
+
+    use super::*;
+
+    #[test]
+    fn lookups_agree_with_a_linear_search() {
+        for seed in 0..40 {
+            let mut rng = Rng::new(seed);
+            let mut ranges = IntervalTree::default();
+            let mut list = Vec::<(Handle, Vec<u8>, Option<Vec<u8>>, u64)>::new();
+            for step in 0..300 {
+                if list.is_empty() || rng.chance(0.6) {
+                    let start = key(&mut rng);
+                    let end = rng.chance(0.8).then(|| key(&mut rng)); // Some ranges are empty.
+                    let handle = ranges.insert(&start, end.as_deref(), step);
+                    list.push((handle, start, end, step));
+                } else {
+                    let (handle, _, _, value) = list.swap_remove(rng.below(list.len() as u64) as usize);
+                    assert_eq!(ranges.remove(handle), Some(value));
+                    assert_eq!(ranges.remove(handle), None);
+                }
+                assert_eq!(ranges.len(), list.len());
+                let probe = key(&mut rng);
+                let mut actual = Vec::new();
+                ranges.find(&probe, |handle, value| actual.push((handle, *value)));
+                actual.sort();
+                let mut expected: Vec<_> = list
+                    .iter()
+                    .filter(|(_, start, end, _)| {
+                        *start <= probe && end.as_ref().is_none_or(|end| probe < *end)
+                    })
+                    .map(|(handle, _, _, value)| (*handle, *value))
+                    .collect();
+                expected.sort();
+                assert_eq!(actual, expected, "seed {seed} step {step} key {probe:?}");
+            }
+        }
+    }
+
+    fn key(rng: &mut Rng) -> Vec<u8> {
+        (0..rng.below(4)).map(|_| rng.below(3) as u8).collect()
+    }
+
+    #[test]
+    fn no_order_of_keys_makes_the_tree_deep() {
+        fn depth(ranges: &IntervalTree<()>, index: u32) -> u32 {
+            ranges
+                .nodes
+                .get(index as usize)
+                .map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
+        }
+        // Regression: an earlier version took its node priorities from this generator, so these keys degenerated the tree into a
+        // list.
+        let (mut rng, mut ranges) = (Rng::new(0), IntervalTree::default());
+        let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);
+        let handles: Vec<Handle> = keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();
+        assert!(depth(&ranges, ranges.root) <= 15);
+        handles.chunks(100).flat_map(|chunk| &chunk[1..]).for_each(|handle| ranges.remove(*handle).unwrap());
+        assert!(depth(&ranges, ranges.root) <= 6);
+    }
+}

@@ -1,0 +1,139 @@
+//! `/v1/agent/host` and `/v1/agent/metrics`: host information, and the server's metrics under Consul's names.
+
+use std::path::Path;
+
+use quorate_base::{Nanos, date};
+use quorate_observe::SharedHistogram;
+use quorate_realms::catalog::State;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::ApiError;
+use crate::json::put_value;
+use crate::progress::{Progress, ReadResult, ready};
+use crate::reply::Reply;
+use crate::request::Request;
+
+/// Reads a system file. Returns an empty string on failure.
+fn read_file(context: &Context<'_>, path: &str) -> String {
+    let content = context.config.hooks.and_then(|hooks| (hooks.read_file)(Path::new(path)).ok());
+    String::from_utf8_lossy(&content.unwrap_or_default()).trim_end().to_owned()
+}
+
+/// The value of a line such as `MemTotal:  123 kB`.
+fn find_value<'a>(text: &'a str, name: &str) -> &'a str {
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix([':', '=']));
+    value.unwrap_or_default().trim().trim_matches('"')
+}
+
+fn find_size_bytes(text: &str, name: &str) -> u64 {
+    find_value(text, name).trim_end_matches(" kB").parse::<u64>().unwrap_or(0) << 10
+}
+
+pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
+    let memory = read_file(context, "/proc/meminfo");
+    let [total, available, free] =
+        ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&memory, name));
+    let used = total.saturating_sub(available);
+    let processors: Vec<Value> = read_file(context, "/proc/cpuinfo")
+        .split("\n\n")
+        .enumerate()
+        .map(|(index, text)| {
+            let flags: Vec<&str> = find_value(text, "flags").split(' ').collect();
+            json!({
+                "cpu": index, "vendorId": find_value(text, "vendor_id"), "family": find_value(text, "cpu family"),
+                "model": find_value(text, "model"), "modelName": find_value(text, "model name"), "cores": 1,
+                "mhz": find_value(text, "cpu MHz").parse().unwrap_or(0.0), "flags": flags,
+            })
+        })
+        .collect();
+    let (os_release, uptime) = (read_file(context, "/etc/os-release"), read_file(context, "/proc/uptime"));
+    let uptime = uptime.split('.').next().and_then(|uptime| uptime.parse().ok()).unwrap_or(0u64);
+    let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
+    let info = json!({
+        "Memory": {
+            "total": total, "available": available, "free": free, "used": used,
+            "usedPercent": if total > 0 { used as f64 * 100.0 / total as f64 } else { 0.0 },
+            "buffers": find_size_bytes(&memory, "Buffers"), "cached": find_size_bytes(&memory, "Cached"),
+            "swapTotal": find_size_bytes(&memory, "SwapTotal"), "swapFree": find_size_bytes(&memory, "SwapFree"),
+        },
+        "CPU": processors,
+        "Host": {
+            "hostname": read_file(context, "/proc/sys/kernel/hostname"), "uptime": uptime,
+            "bootTime": (now_ms / 1000).saturating_sub(uptime), "os": "linux", "platform": find_value(&os_release, "ID"),
+            "platformVersion": find_value(&os_release, "VERSION_ID"),
+            "kernelVersion": read_file(context, "/proc/sys/kernel/osrelease"), "kernelArch": std::env::consts::ARCH,
+        },
+        "Disk": null,
+        "CollectionTime": now_ms * 1_000_000,
+        "Errors": null,
+    });
+    put_value(&mut reply.body, &info);
+    Ok(Progress::Done)
+}
+
+fn gauge(name: &str, value: u64) -> Value {
+    json!({"Name": format!("consul.{name}"), "Value": value, "Labels": {}})
+}
+
+/// Summarizes a histogram in milliseconds, Consul's unit for timings.
+fn sample(name: &str, histogram: &SharedHistogram) -> Value {
+    let (histogram, to_ms) = (histogram.read(), |nanos: f64| nanos / 1e6);
+    json!({
+        "Name": format!("consul.{name}"), "Count": histogram.len(), "Sum": to_ms(histogram.mean() * histogram.len() as f64),
+        "Rate": 0.0, "Min": to_ms(histogram.min() as f64), "Max": to_ms(histogram.max() as f64), "Mean": to_ms(histogram.mean()),
+        "Stddev": to_ms(histogram.stdev()), "Labels": {},
+    })
+}
+
+/// The reporting interval of metrics.
+const INTERVAL: Nanos = Nanos(10_000_000_000);
+
+/// Sends the metrics once per interval until the client disconnects.
+pub fn stream_metrics(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    ready!(metrics(request, context, state, reply)?);
+    reply.body.push(b'\n');
+    Ok(Progress::Repeat(INTERVAL))
+}
+
+pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    if request.param("format").is_some_and(|format| format == "prometheus") {
+        let text = "Prometheus is not enabled since its retention time is not positive; this server's metrics are at \
+                    /metrics of its admin port";
+        return Err(ApiError::new(415, text));
+    }
+    let cluster_view = context.cluster_view;
+    let [nodes, instances, sessions, keys] = state.counts();
+    let status = read_file(context, "/proc/self/status");
+    let gauges = [
+        gauge("autopilot.healthy", cluster_view.leader.is_some().into()),
+        gauge("members.servers", cluster_view.members.len() as u64),
+        gauge("raft.applied_index", state.index()),
+        gauge("raft.last_index", state.index()),
+        gauge("runtime.alloc_bytes", find_size_bytes(&status, "VmRSS")),
+        gauge("server.isLeader", (cluster_view.leader == Some(cluster_view.node_id)).into()),
+        gauge("session_ttl.active", sessions),
+        gauge("state.kv_entries", keys),
+        gauge("state.nodes", nodes),
+        gauge("state.service_instances", instances),
+    ];
+    let metrics = context.config.metrics.get();
+    let samples = metrics.map(|metrics| {
+        [sample("raft.commitTime", &metrics.disk_latency), sample("raft.fsm.apply", &metrics.apply_latency)]
+            .to_vec()
+    });
+    let now_ms = context.config.hooks.map_or(0, |hooks| (hooks.wall_ms)());
+    let interval = INTERVAL.0 / 1_000_000;
+    let timestamp = date(now_ms / interval * interval)[..19].replace('T', " ");
+    let report = json!({
+        "Timestamp": format!("{timestamp} +0000 UTC"), "Gauges": gauges, "Points": [], "Counters": [],
+        "Samples": samples.unwrap_or_default(),
+    });
+    put_value(&mut reply.body, &report);
+    Ok(Progress::Done)
+}

@@ -1,0 +1,150 @@
+//! Policies, roles, tokens, auth methods and binding rules in a snapshot.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quorate_base::date;
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::acl::AclKind;
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Grant, Id};
+use quorate_wire::msgpack::{Value, put_json, put_map_header, put_raw};
+use serde_json::{Map, Value as Json};
+
+use super::format::{number_field, string_field};
+use crate::identities::identity_rules;
+use crate::ops::Ops;
+use crate::policies::compile;
+use crate::records::parse_uuid;
+use crate::schema::{self, hashed_body};
+use crate::{acl, auth_methods};
+
+/// The seconds from Go's epoch, the year 1, to 1970.
+const GO_EPOCH_OFFSET_S: u64 = 62_135_596_800;
+
+/// Consul's record types, indexed by `AclKind`.
+const RECORD_TYPES: [u8; 5] = [19, 23, 17, 27, 25];
+
+pub fn acl_kind(record_type: u8) -> Option<AclKind> {
+    AclKind::ALL.into_iter().find(|kind| RECORD_TYPES[*kind as usize] == record_type)
+}
+
+/// Encodes a time in Go's binary format: version, seconds, nanoseconds and the marker for UTC.
+fn encode_go_time(ms: u64) -> Vec<u8> {
+    let (seconds, nanos) = (GO_EPOCH_OFFSET_S + ms / 1000, (ms % 1000 * 1_000_000) as u32);
+    [&[1][..], &seconds.to_be_bytes(), &nanos.to_be_bytes(), &[0xff, 0xff]].concat()
+}
+
+/// Decodes a time in Go's binary format to Unix milliseconds.
+fn decode_go_time(bytes: &[u8]) -> Option<u64> {
+    let (seconds, rest) = bytes.get(1..)?.split_first_chunk()?;
+    let nanos = u32::from_be_bytes(*rest.first_chunk()?);
+    Some(u64::from_be_bytes(*seconds).checked_sub(GO_EPOCH_OFFSET_S)? * 1000 + u64::from(nanos) / 1_000_000)
+}
+
+/// Writes a policy, role or token. `key` is its table key: a byte for the kind, then the id.
+pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
+    let Some((kind, id)) = key.split_first() else { return };
+    let id: &Id = id.try_into().unwrap_or(&[0; 16]);
+    let kind = AclKind::ALL[usize::from(*kind)];
+    let mut json = Vec::new();
+    acl::put_record(&mut json, kind, id, grant, &state.linked_names(grant), true);
+    let fields: Map<String, Json> = serde_json::from_slice(&json).unwrap_or_default();
+    out.push(RECORD_TYPES[kind as usize]);
+    put_map_header(out, fields.len());
+    for (name, value) in &fields {
+        put_raw(out, name.as_bytes());
+        let string = value.as_str().unwrap_or_default();
+        match &**name {
+            "Hash" => put_raw(out, &STANDARD.decode(string).unwrap_or_default()),
+            "CreateTime" | "ExpirationTime" => {
+                put_raw(out, &encode_go_time(date::parse(string).unwrap_or(0)))
+            }
+            "MaxTokenTTL" => put_json(out, &schema::parse_duration(value).unwrap_or_default().0.into()),
+            _ => put_json(out, value),
+        }
+    }
+}
+
+/// Appends the operations that restore a policy, role or token. Returns `None` if the record is invalid.
+pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> Option<()> {
+    let object = value.to_json();
+    let fields = object.as_object()?;
+    let id_field = if kind == AclKind::Token { "AccessorID" } else { "ID" };
+    let id = if kind == AclKind::AuthMethod {
+        auth_methods::method_id(string_field(&object, "Name"))
+    } else {
+        parse_uuid(string_field(&object, id_field))?
+    };
+    let links = |name: &str| -> Vec<u8> {
+        let items = object[name].as_array().into_iter().flatten();
+        items.filter_map(|link| parse_uuid(string_field(link, "ID"))).flatten().collect()
+    };
+    let (policies, roles) = (links("Policies"), links("Roles"));
+    let (schema, name, rules) = match kind {
+        AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
+            (schema::POLICY, string_field(&object, "Name"), Ok(Vec::new()))
+        }
+        AclKind::Policy => {
+            (schema::POLICY, string_field(&object, "Name"), compile(string_field(&object, "Rules")))
+        }
+        AclKind::Role => {
+            (schema::ROLE, string_field(&object, "Name"), identity_rules(fields, "role", datacenter))
+        }
+        AclKind::Token => {
+            (schema::TOKEN, string_field(&object, "SecretID"), identity_rules(fields, "token", datacenter))
+        }
+        AclKind::AuthMethod => (schema::AUTH_METHOD, string_field(&object, "Name"), Ok(Vec::new())),
+        AclKind::BindingRule => (schema::BINDING_RULE, string_field(&object, "ID"), Ok(Vec::new())),
+    };
+    let body = match kind {
+        AclKind::AuthMethod | AclKind::BindingRule => schema::normalize(schema, fields),
+        _ => hashed_body(schema, &object, &[&policies, &roles]),
+    };
+    let (rules, body) = (rules.ok()?, body.ok()?);
+    let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
+    ops.push(&Op::SetIndexes(number_field(&object, "CreateIndex"), number_field(&object, "ModifyIndex")));
+    ops.push(&Op::Grant(
+        Verb::Cas,
+        kind,
+        id,
+        Grant {
+            name,
+            rules: &rules,
+            policies: &policies,
+            roles: &roles,
+            expires_ms,
+            body: &body,
+            ..Grant::default()
+        },
+    ));
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_match_go() {
+        let bytes = encode_go_time(1_700_000_000_250);
+        assert_eq!(bytes[..9], [1, 0, 0, 0, 14, 220, 229, 232, 0]);
+        assert_eq!((bytes.len(), decode_go_time(&bytes)), (15, Some(1_700_000_000_250)));
+        assert_eq!(decode_go_time(&[1, 2]), None);
+    }
+
+    #[test]
+    fn a_restored_policy_has_rules_only_in_its_datacenters() {
+        let policy = serde_json::json!({
+            "ID": "11111111-1111-1111-1111-111111111111", "Name": "p", "Rules": "acl = \"write\"", "Datacenters": ["dc2"],
+        });
+        let mut record_type = Vec::new();
+        put_json(&mut record_type, &policy);
+        let value = Value::take(&mut &record_type[..]).unwrap().unwrap();
+        let [without_rules, with_rules] = ["dc1", "dc2"].map(|datacenter| {
+            let mut ops = Ops::without_header();
+            import(AclKind::Policy, &value, datacenter, &mut ops).unwrap();
+            ops.payload.len()
+        });
+        assert!(without_rules < with_rules);
+    }
+}

@@ -1,0 +1,237 @@
+//! `/v1/acl/auth-method` and `/v1/acl/binding-rule`: the records that `login` evaluates.
+
+use quorate_base::checksum::hash128;
+use quorate_realms::catalog::acl::{AclKind, LOGIN_LEVEL};
+use quorate_realms::catalog::ops::{Op, Verb};
+use quorate_realms::catalog::records::{Grant, Id};
+use quorate_realms::catalog::topics::Topic;
+use quorate_realms::catalog::{ACL_NOT_FOUND, State, format_uuid};
+use serde_json::{Map, Value};
+
+use crate::acl::{belongs_to_method, block_on, put_record, respond_with_record};
+use crate::claims::{BindingRule, Verifier};
+use crate::context::Context;
+use crate::error::{ApiError, server_error};
+use crate::json::put_list;
+use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, respond_true};
+use crate::progress::{Progress, ReadResult, ready};
+use crate::records::{parse_fields, parse_uuid};
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::schema::{self, decode};
+
+/// Any client can make a server parse a method and its rules, so their sizes are limited.
+const BODY_MAX: usize = 32 << 10;
+const RULES_MAX: usize = 256;
+/// The maximum number of tokens that the deletion of a method removes with one command.
+const TOKENS_MAX: usize = 4000;
+
+pub fn method_id(method: &str) -> Id {
+    hash128(method.as_bytes()).to_be_bytes()
+}
+
+pub fn find_method<'a>(state: &'a State, name: &str) -> Option<Grant<'a>> {
+    state.grant(AclKind::AuthMethod, &method_id(name)).filter(|method| method.name == name)
+}
+
+/// The tokens or binding rules that belong to an auth method.
+pub fn grants_of_method<'a>(
+    state: &'a State,
+    kind: AclKind,
+    method: &'a str,
+) -> impl Iterator<Item = (Id, Grant<'a>)> {
+    state.grants(kind).filter(move |(_, grant)| belongs_to_method(grant, method))
+}
+
+/// Makes the command fail if the auth method is changed or deleted before the command is applied.
+pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
+    ops.push(&Op::Grant(
+        Verb::CheckIndex,
+        AclKind::AuthMethod,
+        method_id(method.name),
+        Grant { modify: method.modify, ..Grant::default() },
+    ));
+}
+
+fn parse(request: &Request, context: &Context<'_>) -> Result<Map<String, Value>, ApiError> {
+    if context.cluster_view.level < LOGIN_LEVEL {
+        return Err(server_error(
+            "a member runs a release that does not support auth methods; upgrade all of them",
+        ));
+    }
+    if request.body.len() > BODY_MAX {
+        return Err(ApiError::new(
+            413,
+            format!("an auth method or a binding rule may have {BODY_MAX} bytes"),
+        ));
+    }
+    decode(&request.body)
+}
+
+pub fn put_method(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let object = parse(request, context)?;
+    let text = |name| schema::text(&object, name).map_err(server_error);
+    let path = String::from_utf8_lossy(request.key());
+    let name = match text("Name")? {
+        "" => &*path,
+        name if path.is_empty() || name == path => name,
+        _ => return Err(ApiError::new(400, "AuthMethod Name in URL and payload do not match")),
+    };
+    let is_valid_name =
+        name.len() <= 128 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let ttl_s =
+        schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl_s| ttl_s.0 / 1_000_000_000);
+    let error = match text("Type")? {
+        _ if name.is_empty() => "no Name is set".into(),
+        _ if !is_valid_name => "invalid Name. Only alphanumeric characters, '-' and '_' are allowed".into(),
+        "jwt" if !matches!(ttl_s, Some(0 | 60..=86_400)) => "MaxTokenTTL must be from 1m0s to 24h0m0s".into(),
+        "jwt" => Verifier::new(&object).err().unwrap_or_default(),
+        other => format!("the Type {other:?} is not supported; only \"jwt\" is"),
+    };
+    if !error.is_empty() {
+        return Err(server_error(format!("Invalid Auth Method: {error}")));
+    }
+    let body = schema::normalize(schema::AUTH_METHOD, &object).map_err(server_error)?;
+    let verb = if find_method(state, name).is_some() { Verb::Set } else { Verb::Cas };
+    ops.push(&Op::Grant(
+        verb,
+        AclKind::AuthMethod,
+        method_id(name),
+        Grant { name, body: &body, ..Grant::default() },
+    ));
+    Ok(WritePlan::Commit(respond_with_record))
+}
+
+/// Deletes an auth method with its binding rules and tokens.
+pub fn delete_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let name = request.required_name("Missing auth method name")?;
+    if find_method(state, name).is_none() {
+        return Ok(WritePlan::respond("true"));
+    }
+    // Require that no ACL record has changed. Otherwise the token of a concurrent login would outlive its auth method.
+    ops.push(&Op::Grant(
+        Verb::CheckIndex,
+        AclKind::Token,
+        [0; 16],
+        Grant { modify: state.topic_index(Topic::Grants), ..Grant::default() },
+    ));
+    let mut delete = |kind, id| ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
+    grants_of_method(state, AclKind::BindingRule, name).for_each(|(id, _)| delete(AclKind::BindingRule, id));
+    let mut tokens = grants_of_method(state, AclKind::Token, name);
+    tokens.by_ref().take(TOKENS_MAX).for_each(|(id, _)| delete(AclKind::Token, id));
+    if tokens.next().is_some() {
+        return Ok(WritePlan::Commit(respond_partly_deleted));
+    }
+    delete(AclKind::AuthMethod, method_id(name));
+    Ok(WritePlan::Commit(respond_true))
+}
+
+fn respond_partly_deleted(_: &Request, applied: &ApplyResult<'_>, _: &mut Reply) -> Result<(), ApiError> {
+    applied.check("")?;
+    Err(server_error(format!(
+        "the method's rules and {TOKENS_MAX} of its tokens are deleted; repeat the request to delete the rest"
+    )))
+}
+
+pub fn put_rule(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let mut object = parse(request, context)?;
+    let (verb, id) = match String::from_utf8_lossy(request.key()) {
+        path if path.is_empty() => (Verb::Cas, ops.new_id),
+        path => {
+            let old = parse_uuid(&path).and_then(|id| Some((id, state.grant(AclKind::BindingRule, &id)?)));
+            let (id, old) = old.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
+            let auth_method = parse_fields(old.body).remove("AuthMethod").unwrap_or_default();
+            if schema::text(&object, "AuthMethod")
+                .is_ok_and(|requested| !requested.is_empty() && auth_method != requested)
+            {
+                return Err(server_error("the AuthMethod field of an Binding Rule is immutable"));
+            }
+            object.insert("AuthMethod".into(), auth_method);
+            (Verb::Set, id)
+        }
+    };
+    let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
+    let auth_method = find_method(state, name)
+        .ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
+    let validation = Verifier::new(&parse_fields(auth_method.body))
+        .and_then(|verifier| BindingRule::new(&object)?.validate(&verifier));
+    validation.map_err(|error| server_error(format!("Invalid Binding Rule: {error}")))?;
+    if verb == Verb::Cas && grants_of_method(state, AclKind::BindingRule, name).count() >= RULES_MAX {
+        return Err(server_error(format!("an auth method may have {RULES_MAX} binding rules")));
+    }
+    let body = schema::normalize(schema::BINDING_RULE, &object).map_err(server_error)?;
+    require_unchanged(&auth_method, ops);
+    ops.push(&Op::Grant(
+        verb,
+        AclKind::BindingRule,
+        id,
+        Grant { name: &format_uuid(&id), body: &body, ..Grant::default() },
+    ));
+    Ok(WritePlan::Commit(respond_with_record))
+}
+
+pub fn delete_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+    let id = parse_uuid(request.required_name("Missing binding rule ID")?)
+        .filter(|id| state.grant(AclKind::BindingRule, id).is_some());
+    let Some(id) = id else { return Ok(WritePlan::respond("true")) };
+    ops.push(&Op::Grant(Verb::Delete, AclKind::BindingRule, id, Grant::default()));
+    Ok(WritePlan::Commit(respond_true))
+}
+
+fn read_record(
+    kind: AclKind,
+    id: Option<Id>,
+    request: &Request,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    let entry = id.and_then(|id| Some((id, state.grant(kind, &id)?)));
+    let (id, grant) = entry.ok_or(ApiError::new(404, ACL_NOT_FOUND))?;
+    put_record(&mut reply.body, kind, &id, &grant, &[], false);
+    Ok(Progress::Done)
+}
+
+pub fn read_method(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    read_record(
+        AclKind::AuthMethod,
+        Some(method_id(request.required_name("Missing auth method name")?)),
+        request,
+        state,
+        reply,
+    )
+}
+
+pub fn read_rule(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    read_record(
+        AclKind::BindingRule,
+        parse_uuid(request.required_name("Missing binding rule ID")?),
+        request,
+        state,
+        reply,
+    )
+}
+
+/// Lists the auth methods, without their `Config`.
+pub fn list_methods(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    let mut records: Vec<_> = state.grants(AclKind::AuthMethod).collect();
+    records.sort_by_key(|(_, method)| method.name);
+    put_list(&mut reply.body, records, |out, (id, method)| {
+        let body = method.body.split_once(r#","Config":"#).map_or(method.body, |(head, _)| head);
+        put_record(out, AclKind::AuthMethod, &id, &Grant { body, ..method }, &[], false);
+    });
+    Ok(Progress::Done)
+}
+
+pub fn list_rules(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+    ready!(block_on(request, state, reply));
+    let method = request.param("authmethod").unwrap_or_default();
+    let records = state
+        .grants(AclKind::BindingRule)
+        .filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));
+    put_list(&mut reply.body, records, |out, (id, rule)| {
+        put_record(out, AclKind::BindingRule, &id, &rule, &[], false)
+    });
+    Ok(Progress::Done)
+}

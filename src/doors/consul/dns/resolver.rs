@@ -1,0 +1,314 @@
+//! Looks up DNS names in the catalog and caches the results.
+
+use std::collections::BTreeMap;
+
+use quorate_base::{Nanos, Rng, parse_duration_or_zero};
+use quorate_realms::catalog::acl::AclKind;
+use quorate_realms::catalog::records::{CRITICAL, Check, Node, Service};
+use quorate_realms::catalog::rules::{Access, Resource};
+use quorate_realms::catalog::topics::Topic;
+use quorate_realms::catalog::{SERVER_SERVICE, State};
+use serde_json::Value;
+
+use super::types::{Config, Host, Instance, Lookup, LookupResult};
+use crate::coordinates::DistanceOrigin;
+use crate::health::instance_checks;
+use crate::prepared::PreparedQuery;
+use crate::records::parse_fields;
+
+/// The maximum number of cached names.
+const NAMES_MAX: usize = 1000;
+/// A cache above this size is cleared before the next insertion. `NAMES_MAX` alone is not enough, because a query template can
+/// map many names to one large service.
+const BYTES_MAX: usize = 8 << 20;
+/// A result stays cached for this many nanoseconds per record, even if the catalog changes. This bounds the share of time spent
+/// on rebuilding it, however large or volatile the service is.
+const CACHE_NANOS_PER_RECORD: u64 = 50_000;
+
+/// The cache of recent lookups.
+#[derive(Default)]
+pub struct Resolver {
+    services: Cache,
+    /// The results of prepared queries, by requested name.
+    queries: Cache,
+    /// Maps an instance's own address to its node and service, for reverse lookups.
+    by_address: Cached<BTreeMap<String, (String, String)>>,
+}
+
+type Cache = BTreeMap<String, Cached<Vec<Instance>>>;
+
+#[derive(Default)]
+struct Cached<T> {
+    value: T,
+    /// The catalog index of the data's last change.
+    change_index: u64,
+    fresh_until: Nanos,
+    bytes: usize,
+}
+
+impl<T> Cached<T> {
+    fn is_valid(&self, now: Nanos, change_index: u64) -> bool {
+        self.change_index == change_index || now < self.fresh_until
+    }
+}
+
+impl Resolver {
+    pub fn resolve(
+        &mut self,
+        lookup: &Lookup,
+        state: &State,
+        config: &Config,
+        now: Nanos,
+        rng: &mut Rng,
+    ) -> LookupResult<'_> {
+        let prepared = match lookup {
+            Lookup::PreparedQuery(name) => PreparedQuery::find(state, name).ok().flatten(),
+            _ => None,
+        };
+        let mut caller = config.caller;
+        if let Some(caller) = &mut caller
+            && let secret = prepared
+                .as_ref()
+                .and_then(PreparedQuery::token)
+                .map_or_else(|| config.token.get(), String::from)
+            && !secret.is_empty()
+        {
+            let Some(token) = state.grant_id_by_name(AclKind::Token, &secret) else {
+                return LookupResult::NotFound;
+            };
+            caller.token = token;
+        }
+        let Ok(authorizer) = state.authorizer(caller) else { return LookupResult::NotFound };
+        let can_read = |node: &str, service: &str| {
+            authorizer.allows(Resource::Node, Access::ToRead, node.as_bytes())
+                && (service.is_empty()
+                    || authorizer.allows(Resource::Service, Access::ToRead, service.as_bytes()))
+        };
+        let is_visible = |instance: &&Instance| can_read(&instance.host.node, &instance.service);
+        match lookup {
+            Lookup::Service { name, tag } => {
+                let has_tag = |instance: &&Instance| {
+                    tag.as_ref().is_none_or(|tag| {
+                        instance.tags.iter().any(|candidate| candidate.eq_ignore_ascii_case(tag))
+                    })
+                };
+                let instances = self.instances(name, state, config, now);
+                LookupResult::Instances {
+                    instances: shuffled(instances.iter().filter(has_tag).filter(is_visible), rng),
+                    ttl: config.service_ttl(name),
+                }
+            }
+            Lookup::Servers => {
+                let instances = self.instances(SERVER_SERVICE, state, config, now);
+                LookupResult::Servers(shuffled(
+                    instances.iter().filter(is_visible).map(|instance| &instance.host),
+                    rng,
+                ))
+            }
+            Lookup::Node(name) => match state.node(name).filter(|node| can_read(node.name, "")) {
+                Some(node) => LookupResult::Node(build_host(&node)),
+                None => LookupResult::NotFound,
+            },
+            Lookup::Reverse(address) => {
+                let address = address.to_string();
+                if let Some(node) = state.node_by_address(&address).filter(|node| can_read(node.name, "")) {
+                    return LookupResult::ReverseNode(node.name.into());
+                }
+                match self
+                    .reverse_lookup(&address, state, now)
+                    .filter(|(node, service)| can_read(node, service))
+                {
+                    Some((_, service)) => LookupResult::ReverseService(service.clone()),
+                    None => LookupResult::NotFound,
+                }
+            }
+            Lookup::PreparedQuery(name) => match prepared {
+                Some(prepared) => {
+                    let (mut instances, ttl) = self.execute(name, &prepared, state, config, now, rng);
+                    instances.retain(is_visible);
+                    LookupResult::Instances { instances, ttl }
+                }
+                _ => LookupResult::NotFound,
+            },
+            Lookup::Remote(..)
+            | Lookup::Address(_)
+            | Lookup::NonExistent
+            | Lookup::External
+            | Lookup::Rejected(_) => LookupResult::NotFound,
+        }
+    }
+
+    /// Clears the cache after the state has been replaced.
+    pub fn clear(&mut self) {
+        *self = Resolver::default();
+    }
+
+    /// The healthy instances of a service.
+    fn instances(&mut self, name: &str, state: &State, config: &Config, now: Nanos) -> &[Instance] {
+        let is_healthy = |check: &Check<'_>| {
+            check.status != CRITICAL && !(config.only_passing && check.status != "passing")
+        };
+        get_or_build(&mut self.services, name, now, state.service_index(name), || {
+            let (mut scanned, mut last_host) = (0, Host::default());
+            let instances = state.instances(name).inspect(|_| scanned += 1);
+            (
+                instances
+                    .filter_map(|(node, service)| {
+                        build_instance(state, &node, &service, &mut last_host, is_healthy)
+                    })
+                    .collect(),
+                scanned,
+            )
+        })
+    }
+
+    /// Returns a prepared query's instances and TTL. The instances are sorted by distance if the query sets `Near`, and shuffled
+    /// otherwise.
+    fn execute(
+        &mut self,
+        name: &str,
+        prepared: &PreparedQuery<'_>,
+        state: &State,
+        config: &Config,
+        now: Nanos,
+        rng: &mut Rng,
+    ) -> (Vec<&Instance>, u32) {
+        let near = DistanceOrigin::new(state, prepared.near());
+        let coordinates_index = if near.is_some() { state.topic_index(Topic::Coordinates) } else { 0 };
+        let change_index =
+            [state.service_index(prepared.service()), state.topic_index(Topic::Queries), coordinates_index];
+        let change_index = change_index.into_iter().fold(0, u64::max);
+        let instances = get_or_build(&mut self.queries, name, now, change_index, || {
+            let (mut scanned, mut last_host) = (0, Host::default());
+            let instances = state.instances(prepared.service()).inspect(|_| scanned += 1);
+            let matching = instances.filter(|(node, service)| prepared.matches(state, node, service));
+            let results = matching.filter_map(|(node, service)| {
+                build_instance(state, &node, &service, &mut last_host, |_| true)
+            });
+            let mut results: Vec<Instance> = results.collect();
+            if let Some(near) = &near {
+                // Nonnegative floats sort like their bit patterns.
+                results.sort_by_cached_key(|instance| near.distance(state, &instance.host.node).to_bits());
+            }
+            (results, scanned)
+        });
+        let ttl = parse_duration_or_zero(prepared.ttl()).map(|ttl| (ttl.0 / 1_000_000_000) as u32);
+        let instances =
+            if near.is_some() { instances.iter().collect() } else { shuffled(instances.iter(), rng) };
+        (instances, ttl.unwrap_or_else(|_| config.service_ttl(prepared.service())))
+    }
+
+    fn reverse_lookup(&mut self, address: &str, state: &State, now: Nanos) -> Option<&(String, String)> {
+        let change_index = state.topic_index(Topic::Services);
+        if !self.by_address.is_valid(now, change_index) {
+            let (mut by_address, mut scanned) = (BTreeMap::new(), 0);
+            for (node, service) in state.services() {
+                scanned += 1;
+                if let Some(Value::String(service_address)) = parse_fields(service.body).remove("Address") {
+                    by_address
+                        .entry(service_address)
+                        .or_insert_with(|| (node.name.into(), service.name.into()));
+                }
+            }
+            self.by_address = Cached {
+                value: by_address,
+                change_index,
+                bytes: 0,
+                fresh_until: now.plus(Nanos(scanned * CACHE_NANOS_PER_RECORD)),
+            };
+        }
+        self.by_address.value.get(address)
+    }
+}
+
+/// Returns the cached instances of a name, rebuilding them if necessary. `build` also returns how many records it scanned.
+fn get_or_build<'a>(
+    cache: &'a mut Cache,
+    name: &str,
+    now: Nanos,
+    change_index: u64,
+    build: impl FnOnce() -> (Vec<Instance>, u64),
+) -> &'a [Instance] {
+    if !cache.get(name).is_some_and(|cache| cache.is_valid(now, change_index)) {
+        let (instances, scanned) = build();
+        if scanned == 0 {
+            return &[]; // Unknown names are not cached.
+        }
+        cache.remove(name);
+        if cache.len() >= NAMES_MAX || cache.values().map(|cached| cached.bytes).sum::<usize>() > BYTES_MAX {
+            cache.clear();
+        }
+        let fresh_until = now.plus(Nanos(scanned * CACHE_NANOS_PER_RECORD));
+        cache.insert(
+            name.into(),
+            Cached { bytes: memory_bytes(&instances), value: instances, change_index, fresh_until },
+        );
+    }
+    &cache[name].value
+}
+
+/// Estimates the memory of these instances.
+fn memory_bytes(instances: &[Instance]) -> usize {
+    let strings = instances.iter().flat_map(|instance| {
+        instance.tags.iter().chain([
+            &instance.service,
+            &instance.address,
+            &instance.host.node,
+            &instance.host.address,
+        ])
+    });
+    let hosts =
+        instances.chunk_by(|instance, next| std::sync::Arc::ptr_eq(&instance.host.meta, &next.host.meta));
+    let meta = hosts.flat_map(|group| group[0].host.meta.iter()).flat_map(|(name, value)| [name, value]);
+    strings.chain(meta).map(|text| 2 * size_of::<String>() + text.len()).sum()
+}
+
+/// Builds an instance, or returns `None` if one of its checks is unhealthy. `last_host` caches the host across consecutive
+/// instances of one node.
+fn build_instance(
+    state: &State,
+    node: &Node<'_>,
+    service: &Service<'_>,
+    last_host: &mut Host,
+    is_healthy: impl Fn(&Check<'_>) -> bool,
+) -> Option<Instance> {
+    let mut has_warning = false;
+    for check in instance_checks(state, node.name, service.id) {
+        if !is_healthy(&check) {
+            return None;
+        }
+        has_warning |= check.status == "warning";
+    }
+    let tags = serde_json::from_str(service.tags).unwrap_or_default();
+    if last_host.node != node.name {
+        *last_host = build_host(node);
+    }
+    Some(Instance {
+        tags,
+        ..Instance::new(last_host.clone(), service.name, &parse_fields(service.body).into(), has_warning)
+    })
+}
+
+fn build_host(node: &Node<'_>) -> Host {
+    Host::new(node.name, node.address, &parse_fields(node.body).remove("Meta").unwrap_or_default())
+}
+
+fn shuffled<'a, T>(items: impl Iterator<Item = &'a T>, rng: &mut Rng) -> Vec<&'a T> {
+    let mut items: Vec<&T> = items.collect();
+    (1..items.len()).for_each(|index| items.swap(index, rng.below(index as u64 + 1) as usize));
+    items
+}
+
+impl Config {
+    /// The TTL configured for the exact name, or else for the longest matching prefix.
+    pub(super) fn service_ttl(&self, name: &str) -> u32 {
+        let is_match = |pattern: &str| match pattern.strip_suffix('*') {
+            Some(prefix) => name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix)),
+            None => pattern.eq_ignore_ascii_case(name),
+        };
+        let matching = self.service_ttls.iter().filter(|(pattern, _)| is_match(pattern));
+        matching
+            .max_by_key(|(pattern, _)| (!pattern.ends_with('*'), pattern.len()))
+            .map_or(0, |(_, ttl)| *ttl)
+    }
+}

@@ -1,0 +1,41 @@
+//! Responses that take more than one turn. They are written from one immutable state, as fast as the client reads.
+
+use std::sync::Arc;
+
+use quorate_base::Nanos;
+use quorate_door::ClusterView;
+use quorate_realms::catalog::State;
+
+use crate::config::Config;
+use crate::permissions;
+use crate::progress::{Progress, ReadResult};
+use crate::reply::{Encoding, Reply};
+use crate::request::Request;
+use crate::routes::{self, Action};
+
+/// A slow reader is disconnected after this time, because its old state pins memory.
+pub const SLOW_READER_TIMEOUT: Nanos = Nanos(300_000_000_000);
+
+pub struct LongResponse {
+    pub request: Box<Request>,
+    pub state: Arc<State>,
+    pub reply: Reply,
+    /// Set once the response's head has been sent.
+    pub encoding: Option<Encoding>,
+    pub started_at: Nanos,
+}
+
+impl LongResponse {
+    pub fn new(request: Box<Request>, state: Arc<State>, now: Nanos) -> LongResponse {
+        LongResponse { request, state, reply: Reply::default(), encoding: None, started_at: now }
+    }
+
+    /// Runs the handler to produce the next part of the response.
+    pub fn step(&mut self, config: &Config, cluster_view: &ClusterView) -> ReadResult {
+        let Action::Read(handler) = routes::action(&self.request) else { return Ok(Progress::Done) };
+        let context = permissions::authorize(&self.request, config, cluster_view, &self.state)?;
+        let result = handler(&self.request, &context, &self.state, &mut self.reply);
+        self.reply.report_filtered(&self.request, &context);
+        result
+    }
+}

@@ -1,0 +1,50 @@
+//! Authorization. Each entry in `ROUTES` declares the permission that its route needs. Handlers that list rows call
+//! `Context::can_read` for each row. The realm authorizes writes in log order. All three checks use `Authorizer`.
+
+use quorate_door::ClusterView;
+use quorate_realms::catalog::State;
+use quorate_realms::catalog::acl::AclKind;
+use quorate_realms::catalog::permissions::ANONYMOUS;
+
+use crate::config::Config;
+use crate::context::Context;
+use crate::error::ApiError;
+use crate::request::Request;
+
+pub use quorate_realms::catalog::rules::{Access, Resource};
+
+pub use crate::config::AclMode;
+pub use crate::request::Permission;
+
+/// Whether the client has sent a valid token other than the anonymous one.
+pub fn has_own_token(request: &Request, config: &Config, state: &State) -> bool {
+    config.acl_mode != AclMode::Off
+        && state.grant_id_by_name(AclKind::Token, &request.token).is_some_and(|id| id != ANONYMOUS)
+}
+
+/// Resolves the request's token and checks the permissions that apply to the whole route. See the table in the README.
+pub fn authorize<'a>(
+    request: &Request,
+    config: &'a Config,
+    cluster_view: &'a ClusterView,
+    state: &'a State,
+) -> Result<Context<'a>, ApiError> {
+    let Permission(resource, access) = request.route.permission;
+    let context = match Context::new(config, cluster_view).with_token(&request.token, state) {
+        // A public route needs no token, so an invalid one is ignored.
+        Err(_) if resource == Resource::Public => Context::new(config, cluster_view).with_token("", state)?,
+        context => context?,
+    };
+    match resource {
+        Resource::Acl | Resource::Keyring | Resource::Operator => context.require(resource, access, "")?,
+        Resource::Agent if request.route.path == "/v1/agent/self" => {
+            let node = request.param("node").map_or_else(|| context.host(request, state).name, Into::into);
+            context.require(resource, access, node)?
+        }
+        // The other agent routes apply to the server itself.
+        Resource::Agent => context.require(resource, access, context.local_name())?,
+        Resource::Event if access == Access::ToWrite => context.require(resource, access, request.key())?,
+        _ => {}
+    }
+    Ok(context)
+}

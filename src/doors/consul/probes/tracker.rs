@@ -1,0 +1,210 @@
+//! Tracks one check that this server runs, and decides which probe results to write.
+
+use quorate_base::Nanos;
+use quorate_base::checksum::hash64;
+use quorate_door::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
+use quorate_realms::catalog::records::{CRITICAL, Check};
+
+use super::plan::ProbePlan;
+use crate::host::ALIVE_OUTPUT;
+use crate::pool::SlotPool;
+
+/// The minimum interval between writes that change only the output.
+const OUTPUT_SYNC_INTERVAL: Nanos = Nanos(300_000_000_000);
+/// A host counts as dead after it has been unreachable for this long.
+const HOST_TIMEOUT: Nanos = Nanos(10_000_000_000);
+
+/// The minimum retry delay when no probe thread is free. Jitter adds up to the same amount.
+const RETRY_DELAY: Nanos = Nanos(500_000_000);
+
+/// The threads that run probes. Each probe is charged to the client that registered its check, and to its target.
+pub type ProbeSlots = SlotPool<RUNNING_MAX>;
+
+pub struct CheckTracker {
+    /// The probe's settings and the node's address. If either changes, tracking starts afresh.
+    pub probe: String,
+    pub address: String,
+    pub plan: ProbePlan,
+    /// The scheduled time of the next or current probe.
+    pub next_probe_at: Nanos,
+    /// The sequence number of the probe in flight. Results with another number belong to an earlier definition of the check.
+    pub in_flight: Option<u64>,
+    /// Cancels the probe in flight when the check is removed or changed.
+    cancel_guard: CancelGuard,
+    successes: u64,
+    failures: u64,
+    /// The status and output in the catalog. `last_write_at` is the time of this server's last write.
+    status: String,
+    output: String,
+    last_write_at: Nanos,
+    /// For a host check, when the host last responded.
+    last_seen: Nanos,
+    /// The number of the last command that carried a result of this check.
+    pub last_command: u64,
+}
+
+impl CheckTracker {
+    pub fn new(
+        check: &Check<'_>,
+        address: &str,
+        plan: ProbePlan,
+        now: Nanos,
+        next_probe_at: Nanos,
+    ) -> CheckTracker {
+        CheckTracker {
+            probe: check.probe.into(),
+            address: address.into(),
+            next_probe_at,
+            in_flight: None,
+            cancel_guard: CancelGuard::default(),
+            // The first result takes effect at once.
+            successes: plan.success_threshold,
+            failures: plan.critical_threshold,
+            plan,
+            status: check.status.into(),
+            output: check.output.into(),
+            last_write_at: now,
+            last_seen: now,
+            last_command: 0,
+        }
+    }
+
+    /// Builds the probe with the sequence number `number`. If no thread is free, postpones `next_probe_at` and returns `None`.
+    pub fn start(
+        &mut self,
+        slots: &ProbeSlots,
+        now: Nanos,
+        number: u64,
+        policy: AddressPolicy,
+        on_done: impl FnOnce(&'static str, String) + Send + 'static,
+    ) -> Option<Probe> {
+        let Some(slot) = slots.try_acquire([self.plan.client, self.plan.target]) else {
+            self.next_probe_at =
+                now.plus(Nanos(RETRY_DELAY.0 + hash64(&number.to_le_bytes()) % RETRY_DELAY.0));
+            return None;
+        };
+        self.in_flight = Some(number);
+        let on_done = Box::new(move |status, output| {
+            drop(slot);
+            on_done(status, output);
+        });
+        let cancel = Some(self.cancel_guard.token());
+        Some(Probe {
+            protocol: self.plan.protocol.new_exchange(),
+            timeout: self.plan.timeout,
+            policy,
+            cancel,
+            on_done,
+        })
+    }
+
+    /// Adopts the status and output from the catalog.
+    pub fn adopt(&mut self, check: &Check<'_>) {
+        if !self.is_in_sync(check) {
+            (self.status, self.output) = (check.status.into(), check.output.into());
+        }
+    }
+
+    /// Reconciles the tracker with the check's catalog record, which reflects this server's commands up to `applied`. Returns
+    /// false if they differ while a result is still in flight; the caller must then read the catalog again.
+    pub fn reconcile(&mut self, check: &Check<'_>, applied: u64) -> bool {
+        if self.last_command <= applied {
+            self.adopt(check);
+        }
+        self.is_in_sync(check)
+    }
+
+    pub fn is_in_sync(&self, check: &Check<'_>) -> bool {
+        (&self.status[..], &self.output[..]) == (check.status, check.output)
+    }
+
+    /// Records a probe's result. Returns the status and output to write, if any.
+    pub fn record(&mut self, now: Nanos, status: &str, output: &str) -> Option<(String, String)> {
+        let status = match self.plan.protocol.kind == "host" {
+            true => self.host_status(now, status, output)?,
+            false => self.apply_thresholds(status)?,
+        };
+        let is_unthrottled = self.plan.protocol.kind == "host" || self.plan.alias.is_some();
+        let can_write =
+            is_unthrottled || self.output.is_empty() || self.last_write_at.plus(OUTPUT_SYNC_INTERVAL) <= now;
+        let has_changed = status != self.status || output != self.output && can_write;
+        if !has_changed {
+            return None;
+        }
+        (self.status, self.output, self.last_write_at) = (status.into(), output.into(), now);
+        Some((status.into(), output.into()))
+    }
+
+    /// Applies the thresholds for consecutive results. Returns `None` until one is reached.
+    fn apply_thresholds<'a>(&mut self, status: &'a str) -> Option<&'a str> {
+        if status != CRITICAL {
+            (self.successes, self.failures) = (self.successes + 1, 0);
+            return (self.successes >= self.plan.success_threshold).then_some(status);
+        }
+        (self.successes, self.failures) = (0, self.failures + 1);
+        match self.failures {
+            failures if failures >= self.plan.critical_threshold => Some(status),
+            failures if failures >= self.plan.warning_threshold => Some("warning"),
+            _ => None,
+        }
+    }
+
+    /// A host is marked critical only if it has responded before.
+    fn host_status<'a>(&mut self, now: Nanos, status: &'a str, output: &str) -> Option<&'a str> {
+        if status != CRITICAL {
+            self.last_seen = now;
+            return Some(status);
+        }
+        let has_responded = self.output == ALIVE_OUTPUT || self.output == output;
+        (has_responded && self.last_seen.plus(HOST_TIMEOUT) <= now).then_some(status)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::UNREACHABLE_OUTPUT;
+
+    fn tracker(probe: &str, output: &str) -> CheckTracker {
+        let check = Check { status: "passing", output, probe, ..Check::default() };
+        CheckTracker::new(&check, "", ProbePlan::parse(probe, "n", "10.0.0.7", false), Nanos(0), Nanos(0))
+    }
+
+    #[test]
+    fn a_status_changes_after_enough_equal_results() {
+        let mut tracker = tracker(
+            r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
+            "",
+        );
+        let mut record = |status: &str| {
+            tracker.record(Nanos(1), status, status).map(|(status, _)| status).unwrap_or_default()
+        };
+        assert_eq!(record("critical"), "critical", "the first finding counts at once");
+        assert_eq!([record("passing"), record("passing")], ["", "passing"]);
+        let statuses = [record("critical"), record("critical"), record("critical"), record("critical")];
+        assert_eq!(statuses, ["", "warning", "critical", ""], "and what is known is not written again");
+    }
+
+    #[test]
+    fn a_host_that_has_responded_before_is_dead_after_ten_silent_seconds() {
+        let second = |second: u64| Nanos(second * 1_000_000_000);
+        let mut tracker = tracker(r#""Kind":"host""#, "not yet");
+        assert_eq!(tracker.record(second(60), "critical", UNREACHABLE_OUTPUT), None);
+        assert!(tracker.record(second(61), "passing", ALIVE_OUTPUT).is_some());
+        assert_eq!(tracker.record(second(66), "critical", UNREACHABLE_OUTPUT), None);
+        assert!(tracker.record(second(71), "critical", UNREACHABLE_OUTPUT).is_some());
+        assert!(tracker.record(second(76), "passing", ALIVE_OUTPUT).is_some());
+    }
+
+    #[test]
+    fn a_check_that_is_overwritten_while_a_result_is_in_flight_is_read_again() {
+        let check = Check { status: "passing", ..Check::default() };
+        let mut tracker =
+            CheckTracker::new(&check, "", ProbePlan::parse("{}", "", "", false), Nanos(0), Nanos(0));
+        tracker.last_command = 1;
+        assert!(tracker.reconcile(&check, 0));
+        let overwritten = Check { status: "warning", ..check };
+        assert!(!tracker.reconcile(&overwritten, 0));
+        assert!(tracker.reconcile(&overwritten, 1));
+    }
+}

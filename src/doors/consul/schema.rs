@@ -1,0 +1,441 @@
+//! Schemas of the API's JSON objects. Input is normalized to its schema once, on arrival. Field names match regardless of case
+//! and underscores, and unknown fields are ignored.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quorate_base::{Nanos, parse_duration_or_zero};
+use ring::digest::{Context, SHA256};
+use serde_json::{Map, Value};
+
+use crate::error::ApiError;
+use crate::json::{ObjectWriter, put_value};
+
+pub struct Field {
+    name: &'static str,
+    kind: FieldType,
+}
+
+enum FieldType {
+    Text,
+    Number,
+    Bool,
+    /// A map of strings, or `null`.
+    StringMap,
+    /// An array of strings, or `null`.
+    List,
+    /// An object with these fields. If it is missing, all fields get their defaults.
+    Object(&'static [Field]),
+    /// A map of objects with these fields.
+    ObjectMap(&'static [Field]),
+    /// A duration, given in nanoseconds or as a string such as `10s`. The output is always a string.
+    Duration,
+    /// Any JSON value, with this default.
+    Any(&'static str),
+    /// A number with this default.
+    NumberOr(u64),
+    /// A value of the given kind, with a default in JSON.
+    WithDefault(&'static FieldType, &'static str),
+    /// A value that is omitted if empty.
+    OmitEmpty(&'static FieldType),
+}
+
+use FieldType::*;
+
+const fn field(name: &'static str, kind: FieldType) -> Field {
+    Field { name, kind }
+}
+
+/// A node's fields, except `ID`, `Node` and `Address`.
+pub const NODE: &[Field] =
+    &[field("Datacenter", Text), field("TaggedAddresses", StringMap), field("Meta", StringMap)];
+
+const ADDRESS: &[Field] = &[field("Address", Text), field("Port", Number)];
+const WEIGHTS: &[Field] = &[field("Passing", NumberOr(1)), field("Warning", NumberOr(1))];
+
+/// A service's fields, except `ID`, `Service` and `Tags`.
+pub const SERVICE: &[Field] = &[
+    field("Kind", OmitEmpty(&Text)),
+    field("Address", Text),
+    field("TaggedAddresses", OmitEmpty(&ObjectMap(ADDRESS))),
+    field("Meta", StringMap),
+    field("Port", OmitEmpty(&Number)),
+    field("SocketPath", OmitEmpty(&Text)),
+    field("Weights", Object(WEIGHTS)),
+    field("EnableTagOverride", Bool),
+    field("Proxy", Any(r#"{"Mode":"","MeshGateway":{},"Expose":{}}"#)),
+    field("Connect", Any("{}")),
+    field("PeerName", Text),
+];
+
+/// A check's fields, except `Node`, `CheckID`, `Status`, `Output` and those of its service.
+pub const CHECK: &[Field] = &[
+    field("Name", Text),
+    field("Notes", Text),
+    field("Type", Text),
+    field("Interval", Text),
+    field("Timeout", Text),
+    field("ExposedPort", Number),
+    field("Definition", Object(DEFINITION)),
+];
+
+/// A policy's fields, except `ID` and `Name`.
+pub const POLICY: &[Field] =
+    &[field("Description", Text), field("Rules", Text), field("Datacenters", OmitEmpty(&Any("null")))];
+
+/// A role's fields, except `ID`, `Name` and its links.
+pub const ROLE: &[Field] = &[
+    field("Description", Text),
+    field("ServiceIdentities", OmitEmpty(&Any("null"))),
+    field("NodeIdentities", OmitEmpty(&Any("null"))),
+    field("TemplatedPolicies", OmitEmpty(&Any("null"))),
+];
+
+/// A token's fields, except its ids, times and links.
+pub const TOKEN: &[Field] = &[
+    field("Description", Text),
+    field("ServiceIdentities", OmitEmpty(&Any("null"))),
+    field("NodeIdentities", OmitEmpty(&Any("null"))),
+    field("TemplatedPolicies", OmitEmpty(&Any("null"))),
+    field("Local", Bool),
+    field("AuthMethod", OmitEmpty(&Text)),
+];
+
+/// An auth method's fields, except `Name`.
+pub const AUTH_METHOD: &[Field] = &[
+    field("Type", Text),
+    field("DisplayName", OmitEmpty(&Text)),
+    field("Description", OmitEmpty(&Text)),
+    field("MaxTokenTTL", OmitEmpty(&Duration)),
+    field("TokenLocality", OmitEmpty(&Text)),
+    field("Config", Any("null")),
+];
+
+/// A binding rule's fields, except `ID`.
+pub const BINDING_RULE: &[Field] = &[
+    field("Description", Text),
+    field("AuthMethod", Text),
+    field("Selector", Text),
+    field("BindType", Text),
+    field("BindName", Text),
+];
+
+const DEFINITION: &[Field] = &[
+    field("Interval", OmitEmpty(&Duration)),
+    field("Timeout", OmitEmpty(&Duration)),
+    field("DeregisterCriticalServiceAfter", OmitEmpty(&Duration)),
+    field("HTTP", OmitEmpty(&Text)),
+    field("TLSServerName", OmitEmpty(&Text)),
+    field("TLSSkipVerify", OmitEmpty(&Bool)),
+    field("Header", OmitEmpty(&Any("{}"))),
+    field("Method", OmitEmpty(&Text)),
+    field("Body", OmitEmpty(&Text)),
+    field("DisableRedirects", OmitEmpty(&Bool)),
+    field("TCP", OmitEmpty(&Text)),
+    field("UDP", OmitEmpty(&Text)),
+    field("H2PING", OmitEmpty(&Text)),
+    field("H2PingUseTLS", OmitEmpty(&Bool)),
+    field("GRPC", OmitEmpty(&Text)),
+    field("GRPCUseTLS", OmitEmpty(&Bool)),
+    field("AliasNode", OmitEmpty(&Text)),
+    field("AliasService", OmitEmpty(&Text)),
+    field("TTL", OmitEmpty(&Duration)),
+];
+
+/// A prepared query's fields, except `ID` and `Name`.
+pub const QUERY: &[Field] = &[
+    field("Session", Text),
+    field("Token", Text),
+    field("Template", Object(TEMPLATE)),
+    field("Service", Object(SERVICE_QUERY)),
+    field("DNS", Object(&[field("TTL", Text)])),
+];
+
+const TEMPLATE: &[Field] = &[field("Type", Text), field("Regexp", Text), field("RemoveEmptyTags", Bool)];
+
+const SERVICE_QUERY: &[Field] = &[
+    field("Service", Text),
+    field("Failover", Object(FAILOVER)),
+    field("OnlyPassing", Bool),
+    field("IgnoreCheckIDs", List),
+    field("Near", Text),
+    field("Tags", List),
+    field("NodeMeta", StringMap),
+    field("ServiceMeta", StringMap),
+    field("Connect", Bool),
+    field("Peer", Text),
+];
+
+const FAILOVER: &[Field] =
+    &[field("NearestN", Number), field("Datacenters", List), field("Targets", Any("null"))];
+
+pub const AUTOPILOT: &[Field] = &[
+    field("CleanupDeadServers", WithDefault(&Bool, "true")),
+    field("LastContactThreshold", WithDefault(&Duration, "\"200ms\"")),
+    field("MaxTrailingLogs", NumberOr(250)),
+    field("MinQuorum", Number),
+    field("ServerStabilizationTime", WithDefault(&Duration, "\"10s\"")),
+    field("RedundancyZoneTag", Text),
+    field("DisableUpgradeMigration", Bool),
+    field("UpgradeVersionTag", Text),
+];
+
+/// A probe's settings: see `definitions`. The fields `Local` and `Client` are left out, so that clients cannot set them.
+pub const PROBE: &[Field] = &[
+    field("Kind", Text),
+    field("Interval", OmitEmpty(&Duration)),
+    field("Timeout", OmitEmpty(&Duration)),
+    field("HTTP", OmitEmpty(&Text)),
+    field("Method", OmitEmpty(&Text)),
+    field("Header", OmitEmpty(&Any("{}"))),
+    field("Body", OmitEmpty(&Text)),
+    field("DisableRedirects", OmitEmpty(&Bool)),
+    field("TCP", OmitEmpty(&Text)),
+    field("UDP", OmitEmpty(&Text)),
+    field("GRPC", OmitEmpty(&Text)),
+    field("GRPCUseTLS", OmitEmpty(&Bool)),
+    field("H2PING", OmitEmpty(&Text)),
+    field("H2PingUseTLS", OmitEmpty(&Bool)),
+    field("Args", OmitEmpty(&Any("[]"))),
+    field("AliasNode", OmitEmpty(&Text)),
+    field("AliasService", OmitEmpty(&Text)),
+    field("TLSServerName", OmitEmpty(&Text)),
+    field("TLSSkipVerify", OmitEmpty(&Bool)),
+    field("SuccessBeforePassing", OmitEmpty(&Number)),
+    field("FailuresBeforeWarning", OmitEmpty(&Number)),
+    field("FailuresBeforeCritical", OmitEmpty(&Number)),
+    field("OutputMaxSize", OmitEmpty(&Number)),
+];
+
+/// Looks up a field, ignoring case and underscores. Returns `Null` if it is missing.
+pub fn get<'a>(object: &'a Map<String, Value>, name: &str) -> &'a Value {
+    let is_match = |key: &str| {
+        let letters = key.bytes().filter(|byte| *byte != b'_');
+        letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
+    };
+    object
+        .get(name)
+        .or_else(|| object.iter().find(|(key, _)| is_match(key)).map(|(_, value)| value))
+        .unwrap_or(&Value::Null)
+}
+
+/// Reads a string field. A missing field is empty.
+pub fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Result<&'a str, String> {
+    match get(object, name) {
+        Value::Null => Ok(""),
+        Value::String(text) => Ok(text),
+        other => Err(type_error(name, other, "string")),
+    }
+}
+
+/// Reads an optional array of strings.
+pub fn string_list<'a>(object: &'a Map<String, Value>, name: &str) -> Result<Option<Vec<&'a str>>, String> {
+    match get(object, name) {
+        Value::Null => Ok(None),
+        Value::Array(items) => {
+            let as_str = |item: &'a Value| item.as_str().ok_or_else(|| type_error(name, item, "string"));
+            items.iter().map(as_str).collect::<Result<_, _>>().map(Some)
+        }
+        other => Err(type_error(name, other, "[]string")),
+    }
+}
+
+fn type_error(name: &str, value: &Value, expected: &str) -> String {
+    let actual = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "bool",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    };
+    format!("json: cannot unmarshal {actual} into Go struct field .{name} of type {expected}")
+}
+
+/// Normalizes an object to a record's body: its fields without the enclosing braces.
+pub fn normalize(schema: &'static [Field], object: &Map<String, Value>) -> Result<String, String> {
+    let mut out = Vec::new();
+    put_object(schema, object, &mut out)?;
+    out.pop();
+    out.remove(0);
+    Ok(String::from_utf8(out).expect("JSON is text"))
+}
+
+fn put_object(
+    schema: &'static [Field],
+    object: &Map<String, Value>,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    let mut fields = ObjectWriter::begin(out);
+    for Field { name, kind } in schema {
+        let value = get(object, name);
+        let kind = match kind {
+            OmitEmpty(_) if is_empty(value) => continue,
+            WithDefault(_, default) if value.is_null() => {
+                fields.raw(name, default);
+                continue;
+            }
+            OmitEmpty(kind) | WithDefault(kind, _) => kind,
+            kind => kind,
+        };
+        put_field(name, kind, value, fields.field(name))?;
+    }
+    fields.end();
+    Ok(())
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty() || text == "0s",
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        Value::Bool(true) => false,
+    }
+}
+
+fn put_field(name: &str, kind: &'static FieldType, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
+    let (is_match, zero_value, expected) = match kind {
+        Text => (value.is_string(), "\"\"", "string"),
+        Bool => (value.is_boolean(), "false", "bool"),
+        Number | NumberOr(_) => (value.is_i64() || value.is_u64(), "0", "int"),
+        StringMap => {
+            let is_match = value.as_object().is_some_and(|items| items.values().all(Value::is_string));
+            (is_match, "null", "map[string]string")
+        }
+        List => {
+            let is_match = value.as_array().is_some_and(|items| items.iter().all(Value::is_string));
+            (is_match, "null", "[]string")
+        }
+        Any(default) => (true, *default, ""),
+        Object(_) | ObjectMap(_) => (value.is_object(), "{}", "object"),
+        Duration => {
+            let nanos = parse_duration(value).ok_or_else(|| type_error(name, value, "time.Duration"))?;
+            super::json::put_text(out, &format_duration(nanos));
+            return Ok(());
+        }
+        OmitEmpty(_) | WithDefault(..) => unreachable!("the caller unwraps these kinds"),
+    };
+    let empty = Map::new();
+    match (kind, value) {
+        (NumberOr(default), Value::Null) => out.extend_from_slice(default.to_string().as_bytes()),
+        (Object(schema), Value::Null) => put_object(schema, &empty, out)?,
+        (_, Value::Null) => out.extend_from_slice(zero_value.as_bytes()),
+        _ if !is_match => return Err(type_error(name, value, expected)),
+        (Object(schema), Value::Object(fields)) => put_object(schema, fields, out)?,
+        (ObjectMap(schema), Value::Object(items)) => {
+            let mut object = ObjectWriter::begin(out);
+            for (name, item) in items {
+                let fields = item.as_object().ok_or_else(|| type_error(name, item, "object"))?;
+                put_object(schema, fields, object.field(name))?;
+            }
+            object.end();
+        }
+        _ => put_value(out, value),
+    }
+    Ok(())
+}
+
+/// Parses a duration from a string or a number of nanoseconds.
+pub fn parse_duration(value: &Value) -> Option<Nanos> {
+    match value {
+        Value::Null => Some(Nanos(0)),
+        Value::String(text) if text.is_empty() => Some(Nanos(0)),
+        Value::String(text) => parse_duration_or_zero(text).ok(),
+        Value::Number(number) => number.as_u64().map(Nanos),
+        _ => None,
+    }
+}
+
+/// Formats a duration as Go does.
+pub fn format_duration(Nanos(nanos): Nanos) -> String {
+    let fraction = |unit: u64, name: &str| format!("{}{name}", nanos as f64 / unit as f64);
+    match nanos {
+        0 => "0s".into(),
+        1..1_000 => format!("{nanos}ns"),
+        1_000..1_000_000 => fraction(1_000, "µs"),
+        1_000_000..1_000_000_000 => fraction(1_000_000, "ms"),
+        _ => {
+            let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+            let seconds = format!("{}s", rest as f64 / 1e9);
+            match (minutes / 60, minutes % 60) {
+                (0, 0) => seconds,
+                (0, minutes) => format!("{minutes}m{seconds}"),
+                (hours, minutes) => format!("{hours}h{minutes}m{seconds}"),
+            }
+        }
+    }
+}
+
+/// Parses a request body that holds one JSON object.
+pub fn decode(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
+    let decode_error = |error: String| ApiError::new(400, format!("Request decode failed: {error}"));
+    if body.trim_ascii().is_empty() {
+        return Err(decode_error("EOF".into()));
+    }
+    match serde_json::from_slice(body) {
+        Ok(Value::Object(object)) => Ok(object),
+        Ok(Value::Null) => Ok(Map::new()),
+        Ok(_) => Err(decode_error("json: cannot unmarshal it into an object".into())),
+        Err(error) => Err(decode_error(error.to_string())),
+    }
+}
+
+/// Builds a record's body and appends a `Hash` field that covers the body and `extra_parts`.
+pub fn hashed_body(
+    schema: &'static [Field],
+    object: &Value,
+    extra_parts: &[&[u8]],
+) -> Result<String, String> {
+    let mut body = normalize(schema, object.as_object().unwrap_or(&Map::new()))?;
+    let mut hash = Context::new(&SHA256);
+    hash.update(body.as_bytes());
+    extra_parts.iter().for_each(|part| hash.update(part));
+    body += &format!(",\"Hash\":\"{}\"", STANDARD.encode(hash.finish()));
+    Ok(body)
+}
+
+/// The body of a node's record. Its size is limited, because responses repeat it for each service of the node.
+pub fn node_body(object: &Map<String, Value>) -> Result<String, String> {
+    let body = normalize(NODE, object)?;
+    if body.len() > 64 << 10 {
+        Err("a node's metadata and addresses may have at most 64 KiB".into())
+    } else {
+        Ok(body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn normalize_json(schema: &'static [Field], json: &str) -> Result<String, String> {
+        normalize(schema, serde_json::from_str::<Value>(json).unwrap().as_object().unwrap())
+    }
+
+    #[test]
+    fn missing_fields_get_defaults_and_unknown_fields_are_dropped() {
+        assert_eq!(
+            normalize_json(NODE, r#"{"meta":{"a":"b"},"Foo":1}"#).unwrap(),
+            r#""Datacenter":"","TaggedAddresses":null,"Meta":{"a":"b"}"#
+        );
+        let service =
+            normalize_json(SERVICE, r#"{"port":8,"enable_tag_override":true,"Weights":{"Passing":3}}"#)
+                .unwrap();
+        assert!(
+            service.contains(r#""Port":8,"Weights":{"Passing":3,"Warning":1},"EnableTagOverride":true"#),
+            "{service}"
+        );
+        assert!(
+            normalize_json(SERVICE, r#"{"Port":"x"}"#).unwrap_err().contains("cannot unmarshal string into")
+        );
+    }
+
+    #[test]
+    fn durations_are_formatted_like_go() {
+        let check =
+            normalize_json(CHECK, r#"{"Definition":{"Interval":"90s","Timeout":1500000000,"TTL":"0s"}}"#)
+                .unwrap();
+        assert!(check.ends_with(r#""Definition":{"Interval":"1m30s","Timeout":"1.5s"}"#), "{check}");
+    }
+}

@@ -1,0 +1,103 @@
+//! Request forwarding during a move. The door passes forwarded requests to the mover and delivers their results as if they came
+//! from the realm. The services therefore work unchanged while the source etcd cluster is the primary.
+
+use quorate_base::Index;
+use quorate_door::exchange::{RelayResult, ToEdge, ToMover};
+use quorate_door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHeader};
+use quorate_realms::kv::move_state::{self, ForwardedRequest, MOVE, QUERY};
+use quorate_realms::kv::ops::{self, INTERNAL_USER};
+use quorate_realms::reply::{Reply, Status};
+use quorate_state::RealmId;
+
+use crate::realm::{TOKEN_MOVER, kv_command};
+use crate::state::edge::Etcd;
+use crate::state::relays::Caller;
+use crate::state::session::Session;
+
+impl Etcd {
+    /// Forwards the request to the mover if `reply` has the status `Moved`. Returns true if the request was forwarded; its result
+    /// arrives later.
+    #[inline]
+    pub(crate) fn try_forward(&mut self, caller: Caller, mut reply: &[u8]) -> bool {
+        reply.starts_with(&(Status::Moved as u16).to_le_bytes())
+            && Reply::decode(&mut reply).is_some_and(|reply| self.relays.forward(caller, reply.body))
+    }
+
+    /// Sends the mover the result of a query that the mover issued.
+    pub(crate) fn respond_to_mover(&self, id: u32, response: ReadResult<'_>) {
+        self.relays.send(match response {
+            ReadResult::KvView(view) => ToMover::ReadView { id, view: view.clone() },
+            _ => ToMover::Outcome { id, reply: None },
+        });
+    }
+
+    pub(crate) fn serve_mover(&mut self, sessions: &mut impl SessionAccess<Session>) {
+        while self.relays.has_messages() && sessions.has_budget(0) {
+            match self.relays.next_message() {
+                Some(ToEdge::RelayResult { request_id, result }) => {
+                    if let Some((caller, request)) = self.relays.take(request_id)
+                        && let Some(request) = ForwardedRequest::parse(&request)
+                    {
+                        self.deliver(caller, &request, &result, sessions);
+                    }
+                }
+                Some(ToEdge::Write { id, payload }) => sessions.with_door_context(|cx| {
+                    let write = WriteHeader { feature: move_state::MOVE_LEVEL, ..kv_command(MOVE) };
+                    cx.write(&write, TOKEN_MOVER | u64::from(id), |out| out.extend_from_slice(&payload));
+                    cx.spend(payload.len());
+                }),
+                Some(ToEdge::ReadView { id }) => sessions.with_door_context(|cx| {
+                    cx.user = INTERNAL_USER;
+                    cx.read(RealmId::Kv, Consistency::Local, TOKEN_MOVER | u64::from(id), |out| {
+                        out.push(ops::READ_VIEW)
+                    });
+                }),
+                None => break,
+            }
+        }
+    }
+
+    fn deliver(
+        &mut self,
+        caller: Caller,
+        request: &ForwardedRequest<'_>,
+        result: &RelayResult,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        let Caller { conn, token } = caller;
+        let outcome = match result {
+            RelayResult::Reply(reply) => Outcome::Done { index: Index(0), reply },
+            RelayResult::Unknown => Outcome::Unknown,
+            RelayResult::Retry | RelayResult::CaughtUp => {
+                let consistency = if *result == RelayResult::CaughtUp {
+                    Consistency::Local
+                } else {
+                    Consistency::Linearizable
+                };
+                match conn {
+                    Some(conn) => {
+                        _ = sessions.with_session(conn, |_, cx| reissue(cx, token, request, consistency))
+                    }
+                    None if request.kind == ops::RENEW => self.renewals.requeue(token),
+                    None => sessions.with_door_context(|cx| reissue(cx, token, request, consistency)),
+                }
+                return;
+            }
+        };
+        let Some(conn) = conn else { return self.on_internal_result(token, outcome, sessions) };
+        sessions.with_session(conn, |session, cx| match outcome {
+            _ if request.kind != QUERY => session.on_outcome(self, cx, token, outcome),
+            Outcome::Done { reply, .. } => session.on_read_result(self, cx, token, ReadResult::Reply(reply)),
+            Outcome::Unknown => session.on_read_result(self, cx, token, ReadResult::Unconfirmed),
+        });
+    }
+}
+
+fn reissue(cx: &mut Cx<'_>, token: u64, request: &ForwardedRequest<'_>, consistency: Consistency) {
+    let payload = |out: &mut Vec<u8>| out.extend_from_slice(request.payload);
+    cx.user = request.user;
+    match request.kind {
+        QUERY => cx.read(RealmId::Kv, consistency, token, payload),
+        kind => _ = cx.write(&WriteHeader { principal: request.user, ..kv_command(kind) }, token, payload),
+    }
+}

@@ -1,0 +1,212 @@
+//! Ranges that are too large for one reply of the realm. They are scanned from a read view, at the client's pace.
+//!
+//! A response starts with its length, so the range is scanned twice: once to measure it and once to write it. Each turn scans
+//! only one part, which keeps other calls running and bounds the buffered output. The gateway needs no length, and scans once.
+
+use quorate_base::Nanos;
+use quorate_door::Cx;
+use quorate_door::watch::UNSENT_BYTES_MAX;
+use quorate_wire::json;
+use quorate_wire::protobuf::put_message;
+
+use crate::codec::grpc::{code, rpc_error};
+use crate::codec::methods::Method;
+use crate::codec::records::Header;
+use crate::codec::schema::RANGED;
+use crate::respond::{JSON, JSON_BYTE_COST};
+use crate::state::call::Phase;
+use crate::state::history_scan::HistoryScan;
+use crate::state::range_scan::{Pass, RangeScan};
+use crate::state::session::Session;
+
+/// A range that takes longer than this fails with a timeout.
+const SCAN_TIMEOUT: Nanos = Nanos(300_000_000_000);
+/// The maximum size of a gRPC message.
+const MESSAGE_SIZE_MAX: u64 = u32::MAX as u64;
+
+impl Session {
+    /// Schedules the scan of a long range once its read view has arrived.
+    pub(crate) fn start_range_scan(&mut self, cx: &mut Cx<'_>, stream: u32, scan: RangeScan) {
+        if let Some(call) = self.conn().server.call_mut(stream) {
+            call.phase = Phase::RangeScan(Box::new(scan));
+            self.conn().ready_scans.push_back(stream);
+            self.set_alarm(cx);
+        }
+    }
+
+    /// Runs one step of the next ready scan. The scans of a connection are scheduled round-robin.
+    pub(crate) fn step_next_scan(&mut self, cx: &mut Cx<'_>) {
+        let Some(stream) = self.conn().ready_scans.pop_front() else { return };
+        let conn = self.conn();
+        let unsent = conn.server.stream_unsent_bytes(stream) + cx.out_len();
+        let is_congested = conn.is_congested(cx);
+        let Some(call) = conn.server.call_mut(stream) else { return };
+        let mut scan = match std::mem::replace(&mut call.phase, Phase::Pending) {
+            Phase::RangeScan(scan) => scan,
+            Phase::HistoryScan(history_scan) => return self.resume_history(cx, stream, history_scan),
+            _ => return,
+        };
+        if cx.now.since(scan.started_at) > SCAN_TIMEOUT {
+            let text = "etcdserver: request timed out";
+            return self.reject(cx, stream, &rpc_error(code::UNAVAILABLE, text));
+        }
+        if is_congested || unsent > UNSENT_BYTES_MAX && scan.pass != Pass::Measure && !scan.is_sorting {
+            scan.stalled_since.get_or_insert(cx.now);
+            conn.next_timeout = conn.next_timeout.min(scan.release_if_stalled(cx.now).unwrap_or(Nanos::MAX));
+            call.phase = Phase::RangeScan(scan);
+            return self.park(cx, stream);
+        }
+        let is_finished = match scan.pass {
+            _ if scan.is_sorting => {
+                scan.sort_part();
+                cx.spend(quorate_base::work::TURN_BUDGET);
+                false
+            }
+            Pass::Json => self.send_json_part(cx, stream, &mut scan),
+            Pass::Measure => self.measure(cx, stream, &mut scan),
+            Pass::Write => self.write_part(cx, stream, &mut scan),
+            Pass::Stream => self.stream_part(cx, stream, &mut scan),
+        };
+        if is_finished {
+            return;
+        }
+        if let Some(call) = self.conn().server.call_mut(stream) {
+            call.phase = Phase::RangeScan(scan);
+            self.conn().ready_scans.push_back(stream);
+        }
+    }
+
+    fn resume_history(&mut self, cx: &mut Cx<'_>, stream: u32, mut history_scan: Box<HistoryScan>) {
+        let can_continue = self.can_continue_scan(cx, stream);
+        if can_continue && self.step_history(cx, stream, &mut history_scan) {
+            return;
+        }
+        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        call.phase = Phase::HistoryScan(history_scan);
+        match can_continue {
+            true => self.conn().ready_scans.push_back(stream),
+            false => self.park(cx, stream),
+        }
+    }
+
+    /// Runs one step of the `Measure` or `Collect` pass. Returns true when the call has ended.
+    fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
+        let (options, mut length, mut scratch) = (scan.options, 0, Vec::new());
+        // Sorting has measured the records already.
+        let is_last = !options.is_key_order()
+            || scan.scan_part(quorate_base::work::TURN_BUDGET, |record| {
+                scratch.clear();
+                options.put_kv(&mut scratch, record);
+                length += scratch.len();
+                scratch.len()
+            });
+        scan.encoded_len += length as u64;
+        cx.spend(length);
+        if !is_last {
+            return false;
+        }
+        let (mut head, mut tail) = (Vec::new(), Vec::new());
+        Header::new(cx.cluster_view()).put(&mut head, scan.revision);
+        scan.put_tail(&mut tail);
+        let length = (head.len() + tail.len()) as u64 + scan.encoded_len;
+        if length > MESSAGE_SIZE_MAX {
+            let text = format!("trying to send message larger than max ({length} vs. {MESSAGE_SIZE_MAX})");
+            self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
+            return true;
+        }
+        self.conn().metrics.on_response(Method::Range);
+        self.send_data(cx, stream, |out| {
+            out.push(0);
+            out.extend_from_slice(&(length as u32).to_be_bytes());
+            out.extend_from_slice(&head);
+        });
+        scan.tail = tail;
+        (scan.pass, scan.resume_key, scan.returned_count) = (Pass::Write, None, 0);
+        false
+    }
+
+    fn write_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
+        let (mut part, is_last) = scan.encode_part();
+        if is_last {
+            part.append(&mut scan.tail);
+        }
+        self.send_data(cx, stream, |out| out.extend_from_slice(&part));
+        if is_last {
+            self.finish_call(cx, stream);
+        }
+        is_last
+    }
+
+    /// Converts one part to a JSON object, and sends it without the brackets that would separate it from its neighbours.
+    fn send_json_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
+        let is_first = scan.returned_count == 0;
+        let (mut part, is_last) = scan.encode_part();
+        let has_records = !part.is_empty();
+        if !has_records && !is_last {
+            return false;
+        }
+        if is_first {
+            Header::new(cx.cluster_view()).put(&mut part, scan.revision);
+        }
+        if is_last {
+            scan.put_tail(&mut part);
+        }
+        if is_first && is_last {
+            self.respond(cx, stream, |out| out.append(&mut part));
+            return true;
+        }
+        let mut text = json::from_protobuf(&RANGED, &part);
+        cx.spend(text.len() * JSON_BYTE_COST);
+        match (is_first, has_records) {
+            (true, _) => self.begin_json(cx, stream, scan),
+            (false, true) => text.replace_range(..r#"{"kvs":["#.len(), ","),
+            (false, false) => text.replace_range(..1, "],"), // At least the count follows.
+        }
+        if !is_last {
+            text.truncate(text.len() - "]}".len());
+        }
+        match &self.conn().http1 {
+            Some(http1) if http1.websocket.is_some() => {
+                quorate_wire::websocket::put_fragment(cx.out(), text.as_bytes(), is_first, is_last)
+            }
+            _ => self.send_http_chunk(cx, stream, text.as_bytes()),
+        }
+        if is_last {
+            self.conn().record_call_end(Some(cx.now), stream, code::OK);
+            self.finish_http(cx, stream);
+        }
+        is_last
+    }
+
+    fn begin_json(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &RangeScan) {
+        self.conn().metrics.on_response(Method::Range);
+        self.send_http_head(cx, stream, 200, JSON, None);
+        if let Some(call) = self.conn().server.call_mut(stream) {
+            // The request timeout does not cover the time that the client needs to read.
+            (call.headers_sent, call.deadline) = (true, scan.started_at.plus(SCAN_TIMEOUT));
+        }
+    }
+
+    fn stream_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
+        let (part, is_last) = scan.encode_part();
+        if part.is_empty() && !is_last {
+            return false;
+        }
+        let header = Header::new(cx.cluster_view());
+        self.send_message(cx, stream, |out| {
+            put_message(out, 1, |out| {
+                if is_last {
+                    header.put(out, scan.revision);
+                }
+                out.extend_from_slice(&part);
+                if is_last {
+                    scan.put_tail(out);
+                }
+            });
+        });
+        if is_last {
+            self.finish_call(cx, stream);
+        }
+        is_last
+    }
+}

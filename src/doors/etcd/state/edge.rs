@@ -1,0 +1,71 @@
+//! The state that the sessions of one edge share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_base::Epoch;
+use quorate_door::ConnectionCounts;
+use quorate_door::watch::Watches;
+
+use crate::config::Config;
+use crate::metrics::EdgeMetrics;
+use crate::passwords::PasswordWorker;
+use crate::state::recipe::{OrphanedKey, PendingKey};
+use crate::state::relays::Relays;
+use crate::state::renewals::RenewalBatcher;
+use crate::state::users::TokenCache;
+use crate::state::v2_waiters::V2Waiters;
+
+/// The etcd door on one edge. It holds the state that the edge's sessions share.
+pub struct Etcd {
+    pub(crate) config: Arc<Config>,
+    pub(crate) connection_counts: Arc<ConnectionCounts>,
+    pub(crate) watches: Watches,
+    pub(crate) v2_waiters: V2Waiters,
+    pub(crate) renewals: RenewalBatcher,
+    pub(crate) tokens: TokenCache,
+    pub(crate) passwords: Arc<PasswordWorker>,
+    /// Pending writes of lock and election keys, by id.
+    pub(crate) pending_keys: BTreeMap<u32, PendingKey>,
+    pub(crate) last_pending_key_id: u32,
+    pub(crate) relays: Relays,
+    /// Lock and election keys to delete because their connections have closed.
+    pub(crate) orphaned_keys: Vec<OrphanedKey>,
+    pub(crate) edge_index: u8,
+    pub(crate) has_announced: bool,
+    pub(crate) metrics: Arc<EdgeMetrics>,
+    /// The epoch of the last leader change recorded in `metrics`.
+    pub(crate) epoch: Epoch,
+}
+
+impl Etcd {
+    pub fn new(
+        edge_index: u8,
+        config: Arc<Config>,
+        connection_counts: Arc<ConnectionCounts>,
+        passwords: Arc<PasswordWorker>,
+    ) -> Etcd {
+        Etcd {
+            edge_index,
+            passwords,
+            tokens: TokenCache::default(),
+            pending_keys: BTreeMap::new(),
+            last_pending_key_id: 0,
+            relays: Relays::new(edge_index, config.mover.clone(), config.forward_budget.clone()),
+            orphaned_keys: Vec::new(),
+            config,
+            connection_counts,
+            watches: Watches::default(),
+            v2_waiters: V2Waiters::default(),
+            renewals: RenewalBatcher::default(),
+            has_announced: false,
+            metrics: Arc::default(),
+            epoch: Epoch(0),
+        }
+    }
+
+    /// The counters for the metrics page. Any thread may read them.
+    pub fn metrics(&self) -> Arc<EdgeMetrics> {
+        self.metrics.clone()
+    }
+}

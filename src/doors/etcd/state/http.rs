@@ -1,0 +1,80 @@
+//! The state of plain HTTP requests.
+
+use quorate_base::ConnId;
+use quorate_realms::v2::ops::flag;
+
+use crate::codec::probes::Probe;
+use crate::codec::schema::GatewayRoute;
+use crate::codec::v2_request::KeyRequest;
+use crate::state::v2_waiters::Waiter;
+
+/// The state of a plain HTTP request.
+pub(crate) struct HttpStream {
+    pub route: Route,
+    /// The part of the body received so far.
+    pub body: Vec<u8>,
+    /// Whether this is a HEAD request.
+    pub is_head: bool,
+    /// Additional response headers.
+    pub headers: Vec<(&'static str, String)>,
+}
+
+pub enum Route {
+    /// An immediate response: status, content type and body.
+    Immediate(u16, &'static str, String),
+    /// A health check, which responds after a read of the totals.
+    Probe(Probe),
+    /// The metrics page, rendered after a read of the totals.
+    Metrics,
+    /// A gateway call. `headers_sent` is set once the headers are sent. `response` holds a unary response until the call ends.
+    Call { call: GatewayRoute, headers_sent: bool, response: Option<String> },
+    /// A request of the v2 API.
+    V2(Box<V2Request>),
+}
+
+impl HttpStream {
+    /// Whether the request maps to a gRPC call.
+    pub fn is_call(&self) -> bool {
+        matches!(self.route, Route::Call { .. })
+    }
+
+    pub fn v2_request(&mut self) -> Option<&mut V2Request> {
+        if let Route::V2(v2) = &mut self.route { Some(v2) } else { None }
+    }
+}
+
+/// The state of a v2 request.
+pub(crate) struct V2Request {
+    pub method: String,
+    pub target: String,
+    pub request: Option<KeyRequest>,
+    /// For a watch, the first index after it started. Set once the response headers are sent.
+    pub watch_start_index: Option<u64>,
+}
+
+impl V2Request {
+    /// The memory that the request uses, including its entry in `V2Waiters`.
+    pub fn memory_bytes(&self) -> usize {
+        let parsed_bytes = match &self.request {
+            Some(KeyRequest::Write { payload, .. }) => payload.capacity(),
+            Some(KeyRequest::Get { path, .. } | KeyRequest::Wait { path, .. }) => 2 * path.len(),
+            None => 0,
+        };
+        size_of::<V2Request>() + self.method.len() + self.target.len() + parsed_bytes
+    }
+
+    pub fn new(method: &str, target: &str) -> V2Request {
+        V2Request { method: method.into(), target: target.into(), request: None, watch_start_index: None }
+    }
+
+    /// Whether the request is exempt from the request timeout.
+    pub fn is_long_poll(&self) -> bool {
+        self.target.contains("wait=")
+    }
+
+    /// The request's entry in `V2Waiters`, if it is a watch.
+    pub fn waiter(&self, conn: ConnId, stream: u32) -> Option<Waiter> {
+        let Some(KeyRequest::Wait { path, flags, .. }) = &self.request else { return None };
+        Some((path.clone(), flags & flag::RECURSIVE != 0, conn, stream))
+    }
+}

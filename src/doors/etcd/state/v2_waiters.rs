@@ -1,0 +1,125 @@
+//! The waiting v2 watches of one edge, by path.
+//!
+//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if there is none. Replies
+//! and changes arrive in apply order, so no event is lost in between.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Included};
+
+use quorate_base::ConnId;
+use quorate_realms::v2::ops::{is_hidden, strip_ancestor};
+
+/// A path, whether the watch is recursive, and the connection and stream that wait.
+pub type Waiter = (Vec<u8>, bool, ConnId, u32);
+
+#[derive(Default)]
+pub struct V2Waiters {
+    waiters: BTreeSet<Waiter>,
+    /// The ranges of waiters to wake. Each excludes its start and includes its end.
+    wake_ranges: VecDeque<(Waiter, Waiter)>,
+}
+
+const CONN_MIN: ConnId = ConnId { slot: 0, generation: 0 };
+const CONN_MAX: ConnId = ConnId { slot: u32::MAX, generation: u32::MAX };
+
+impl V2Waiters {
+    pub fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub fn add(&mut self, waiter: Waiter) {
+        self.waiters.insert(waiter);
+    }
+
+    pub fn remove(&mut self, waiter: &Waiter) {
+        self.waiters.remove(waiter);
+    }
+
+    fn wake(&mut self, from: (Vec<u8>, bool), to: (Vec<u8>, bool)) {
+        let (from, to) = ((from.0, from.1, CONN_MIN, 0), (to.0, to.1, CONN_MAX, u32::MAX));
+        if self.waiters.range((Excluded(&from), Included(&to))).next().is_some() {
+            self.wake_ranges.push_back((from, to));
+        }
+    }
+
+    /// Wakes the affected watches. `changes` holds one byte that is 1 if a directory was deleted, then the changed path.
+    pub fn on_changes(&mut self, changes: &[u8]) {
+        let Some((is_dir_deleted, path)) = changes.split_first() else { return };
+        self.wake((path.to_vec(), false), (path.to_vec(), true));
+        for slash in (0..path.len()).filter(|index| path[*index] == b'/') {
+            let ancestor = &path[..slash];
+            if strip_ancestor(path, ancestor).is_some_and(|rest| !is_hidden(rest)) {
+                self.wake((ancestor.to_vec(), true), (ancestor.to_vec(), true));
+            }
+        }
+        if *is_dir_deleted == 1 {
+            self.wake(([path, b"/"].concat(), false), ([path, b"0"].concat(), false)); // "0" follows "/" in ASCII.
+        }
+    }
+
+    /// Wakes all watches after the state was replaced by a snapshot.
+    pub fn wake_all(&mut self) {
+        self.wake((Vec::new(), false), (vec![u8::MAX], true));
+    }
+
+    pub fn has_woken(&self) -> bool {
+        !self.wake_ranges.is_empty()
+    }
+
+    /// Removes and returns the next woken watch.
+    pub fn pop_woken(&mut self) -> Option<(ConnId, u32)> {
+        loop {
+            let (from, to) = self.wake_ranges.front_mut()?;
+            let Some(waiter) = self.waiters.range((Excluded(&*from), Included(&*to))).next().cloned() else {
+                self.wake_ranges.pop_front();
+                continue;
+            };
+            self.waiters.remove(&waiter);
+            let stream = (waiter.2, waiter.3);
+            *from = waiter; // The same change must not wake a watch that registers again.
+            return Some(stream);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The streams that a change wakes.
+    fn woken_streams(changes: &[u8]) -> Vec<u32> {
+        let mut waiters = V2Waiters::default();
+        let watches = [
+            ("", true),
+            ("", false),
+            ("/a", true),
+            ("/a", false),
+            ("/a/b", false),
+            ("/a/b/c", true),
+            ("/ab", true),
+        ];
+        for ((path, recursive), stream) in watches.into_iter().zip(1..) {
+            waiters.add((path.into(), recursive, CONN_MIN, stream));
+        }
+        waiters.on_changes(changes);
+        let mut streams = Vec::new();
+        while let Some((_, stream)) = waiters.pop_woken() {
+            streams.push(stream);
+            waiters.add(("/a".into(), true, CONN_MIN, stream)); // The watch registers again.
+            assert!(streams.len() < 20, "for ever");
+        }
+        assert!(!waiters.has_woken());
+        streams.sort_unstable();
+        streams.dedup();
+        streams
+    }
+
+    #[test]
+    fn a_change_wakes_only_matching_waiters() {
+        assert_eq!(woken_streams(b"\0/a/b"), [1, 3, 5]);
+        assert_eq!(woken_streams(b"\0/a"), [1, 3, 4]);
+        assert_eq!(woken_streams(b"\x01/a"), [1, 3, 4, 5, 6], "a directory goes with all that lies in it");
+        assert_eq!(woken_streams(b"\0/a/_b/c"), [0u32; 0]);
+        assert_eq!(woken_streams(b"\0/_x"), [0u32; 0]);
+    }
+}

@@ -1,0 +1,397 @@
+//! Tests every route against every permission, with tokens that lack exactly one resource type.
+
+use std::collections::BTreeMap;
+
+use quorate_base::ConnId;
+use quorate_doors::consul::Config;
+use quorate_doors::consul::permissions::*;
+use quorate_doors::consul::routes::{ROUTES, Route};
+use quorate_doors::consul::secrets::Secrets;
+use quorate_realms::catalog::ACL_NOT_FOUND;
+use quorate_wire::pattern;
+
+use super::{config, connect, parse, receive, world_with};
+use crate::world::World;
+
+/// The secret of the token under test.
+const TEST_TOKEN: &str = "11111111-1111-1111-1111-111111111111";
+
+/// The secret of a second token, which is also stored in a prepared query.
+const OTHER_TOKEN: &str = "22222222-2222-2222-2222-222222222222";
+
+const COORDINATE: &str = r#"{"Node":"node-1","Coord":{"Vec":[1,0,0,0,0,0,0,0]}}"#;
+
+const AUTH_METHOD: &str = r#"{"Name":"jwt","Type":"jwt","Config":{"JWTValidationPubKeys":
+    ["-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----"]}}"#;
+const BINDING_RULE: &str = r#"{"AuthMethod":"jwt","BindType":"service","BindName":"web"}"#;
+
+/// An example argument and body for each route. Names in braces are replaced by the ids of records that `Fixture` creates.
+const EXAMPLES: &[(&str, &str, &str, &str)] = &[
+    ("GET", "/v1/kv/", "app/a", ""),
+    ("PUT", "/v1/kv/", "app/a", "new"),
+    ("DELETE", "/v1/kv/", "app/?recurse", ""),
+    ("GET", "/v1/health/service/", "web", ""),
+    ("GET", "/v1/health/node/", "node-1", ""),
+    ("GET", "/v1/health/checks/", "web", ""),
+    ("GET", "/v1/health/state/", "any", ""),
+    ("GET", "/v1/catalog/service/", "web", ""),
+    ("GET", "/v1/catalog/node/", "node-1", ""),
+    ("GET", "/v1/catalog/node-services/", "node-1", ""),
+    ("PUT", "/v1/catalog/register", "", r#"{"Node":"new","Address":"10.0.0.9"}"#),
+    ("PUT", "/v1/catalog/deregister", "", r#"{"Node":"node-1"}"#),
+    ("PUT", "/v1/session/destroy/", "{session}", ""),
+    ("PUT", "/v1/session/renew/", "{session}", ""),
+    ("GET", "/v1/session/info/", "{session}", ""),
+    ("GET", "/v1/session/node/", "node-1", ""),
+    ("PUT", "/v1/txn", "", r#"[{"KV":{"Verb":"set","Key":"app/b","Value":"eA=="}}]"#),
+    ("PUT", "/v1/agent/service/register", "", r#"{"Name":"new"}"#),
+    ("PUT", "/v1/agent/service/deregister/", "web", ""),
+    ("PUT", "/v1/agent/check/pass/", "service:web", ""),
+    ("PUT", "/v1/agent/check/warn/", "service:web", ""),
+    ("PUT", "/v1/agent/check/fail/", "service:web", ""),
+    ("PUT", "/v1/agent/check/update/", "service:web", r#"{"Status":"passing"}"#),
+    ("PUT", "/v1/agent/check/register", "", r#"{"Name":"new","TTL":"10s","ServiceID":"web"}"#),
+    ("PUT", "/v1/agent/check/deregister/", "service:web", ""),
+    ("PUT", "/v1/agent/service/maintenance/", "web?enable=true", ""),
+    ("GET", "/v1/agent/service/", "web", ""),
+    ("GET", "/v1/agent/health/service/id/", "web", ""),
+    ("GET", "/v1/agent/health/service/name/", "web", ""),
+    ("PUT", "/v1/agent/maintenance", "?enable=true", ""),
+    ("PUT", "/v1/agent/join/", "127.0.0.1", ""),
+    ("PUT", "/v1/agent/force-leave/", "node-1", ""),
+    ("PUT", "/v1/agent/token/", "default", r#"{"Token":"x"}"#),
+    ("PUT", "/v1/acl/token", "", "{}"),
+    ("GET", "/v1/acl/token/", "{token}", ""),
+    ("PUT", "/v1/acl/token/", "{token}", "{}"),
+    ("DELETE", "/v1/acl/token/", "{token}", ""),
+    ("PUT", "/v1/acl/policy", "", r#"{"Name":"new"}"#),
+    ("GET", "/v1/acl/policy/", "name/all", ""),
+    ("PUT", "/v1/acl/policy/", "{policy}", r#"{"Name":"new"}"#),
+    ("DELETE", "/v1/acl/policy/", "{policy}", ""),
+    ("PUT", "/v1/acl/role", "", r#"{"Name":"new"}"#),
+    ("GET", "/v1/acl/role/", "name/all", ""),
+    ("PUT", "/v1/acl/role/", "{role}", r#"{"Name":"new"}"#),
+    ("DELETE", "/v1/acl/role/", "{role}", ""),
+    ("GET", "/v1/acl/templated-policy/name/", "builtin/dns", ""),
+    ("POST", "/v1/acl/templated-policy/preview/", "builtin/service", r#"{"Name":"web"}"#),
+    ("PUT", "/v1/acl/auth-method", "", AUTH_METHOD),
+    ("GET", "/v1/acl/auth-method/", "jwt", ""),
+    ("PUT", "/v1/acl/auth-method/", "jwt", AUTH_METHOD),
+    ("DELETE", "/v1/acl/auth-method/", "jwt", ""),
+    ("PUT", "/v1/acl/binding-rule", "", BINDING_RULE),
+    ("GET", "/v1/acl/binding-rule/", "{rule}", ""),
+    ("PUT", "/v1/acl/binding-rule/", "{rule}", BINDING_RULE),
+    ("DELETE", "/v1/acl/binding-rule/", "{rule}", ""),
+    ("PUT", "/v1/internal/agent/heartbeat", "", r#"{"Node":"app"}"#),
+    (
+        "POST",
+        "/v1/internal/query/execute",
+        "",
+        r#"{"Service":{"Service":"web","IgnoreCheckIDs":["service:web"]}}"#,
+    ),
+    ("POST", "/v1/internal/acl/authorize", "", r#"[{"Resource":"query","Access":"read"}]"#),
+    ("POST", "/v1/query", "", r#"{"Name":"new","Service":{"Service":"web"}}"#),
+    ("GET", "/v1/query/", "{query}", ""),
+    ("PUT", "/v1/query/", "{query}", r#"{"Name":"all","Service":{"Service":"new"}}"#),
+    ("DELETE", "/v1/query/", "{query}", ""),
+    ("PUT", "/v1/event/fire/", "deploy", ""),
+    ("GET", "/v1/coordinate/node/", "node-1", ""),
+    ("PUT", "/v1/coordinate/update", "", COORDINATE),
+    ("PUT", "/v1/operator/autopilot/configuration", "", "{}"),
+];
+
+/// The resource types that a route needs in addition to the one in `ROUTES`.
+const EXTRA_RESOURCES: &[(&str, &[Resource])] = &[
+    ("/v1/health/", &[Resource::Node, Resource::Service]),
+    ("/v1/catalog/service/", &[Resource::Node]),
+    ("/v1/internal/query/", &[Resource::Node]),
+    ("/v1/catalog/node/", &[Resource::Service]),
+    ("/v1/catalog/node-services/", &[Resource::Service]),
+];
+
+/// A server with a fixed catalog, and a token that has the rules under test.
+struct Fixture {
+    world: World,
+    conn: ConnId,
+    ids: BTreeMap<&'static str, String>,
+}
+
+impl Fixture {
+    fn new(rules: &str) -> Fixture {
+        let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+        let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
+        let conn = connect(&mut world, 1);
+        let mut fixture = Fixture { world, conn, ids: BTreeMap::new() };
+        let policy =
+            |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
+        for (name, request, body) in [
+            ("", "PUT /v1/kv/app/a", "old"),
+            ("", "PUT /v1/agent/service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#),
+            ("session", "PUT /v1/session/create", "{}"),
+            ("policy", "PUT /v1/acl/policy", &policy("all", "")),
+            ("role", "PUT /v1/acl/role", r#"{"Name":"all"}"#),
+            ("token", "PUT /v1/acl/token", &format!(r#"{{"SecretID":"{OTHER_TOKEN}"}}"#)),
+            ("query", "POST /v1/query", &query_with_token("all", OTHER_TOKEN)),
+            ("", "PUT /v1/event/fire/deploy", ""),
+            ("", "PUT /v1/coordinate/update", COORDINATE),
+            ("", "PUT /v1/acl/auth-method", AUTH_METHOD),
+            ("rule", "PUT /v1/acl/binding-rule", BINDING_RULE),
+            ("tried", "PUT /v1/acl/policy", &policy("tried", rules)),
+        ] {
+            let (status, response) = fixture.request("root", request, body);
+            assert_eq!(status, 200, "{request}: {response}");
+            let response: serde_json::Value = serde_json::from_str(&response).unwrap_or_default();
+            let id = response["AccessorID"].as_str().or(response["ID"].as_str()).unwrap_or_default();
+            fixture.ids.insert(name, id.into());
+        }
+        let token = serde_json::json!({ "SecretID": TEST_TOKEN, "Policies": [{ "Name": "tried" }] });
+        assert_eq!(fixture.request("root", "PUT /v1/acl/token", &token.to_string()).0, 200);
+        fixture
+    }
+
+    fn request(&mut self, token: &str, request: &str, body: &str) -> (u16, String) {
+        let length = body.len();
+        let head =
+            format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
+        self.world.send_bytes(self.conn, format!("{head}{body}").as_bytes());
+        self.world.run_until_idle();
+        self.world.now.0 += 1_000_000_000; // Renewals are batched after a short delay.
+        self.world.run_until_idle();
+        let (status, body, _) = parse(&String::from_utf8_lossy(&self.world.take_bytes(self.conn)));
+        (status, body)
+    }
+
+    /// Sends the route's example with a token that has `rules`.
+    fn call_route(rules: &str, route: &Route) -> (u16, String) {
+        let (status, response) = Fixture::call_route_raw(rules, route);
+        // Ignore fields that depend on the token: only callers who may write ACLs see secrets, and the hash covers the rules
+        // under test.
+        let variable_fields = regex::Regex::new(r#""(SecretID|Token|Hash)":"[^"]*""#).unwrap();
+        // Ignore the body of a snapshot, because it contains the rules under test.
+        let response = if route.path == "/v1/snapshot" { "" } else { &response };
+        (status, variable_fields.replace_all(response, "").into())
+    }
+
+    fn call_route_raw(rules: &str, route: &Route) -> (u16, String) {
+        let mut fixture = Fixture::new(rules);
+        let example =
+            EXAMPLES.iter().find(|(method, path, ..)| (*method, *path) == (route.method, route.path));
+        let needs_example = route.path.ends_with('/');
+        let is_public = route.permission.0 == Resource::Public;
+        assert!(
+            example.is_some() || !needs_example || is_public,
+            "{} {} has no example",
+            route.method,
+            route.path
+        );
+        let (_, _, argument, body) = example.unwrap_or(&("", "", "", ""));
+        let substitute = |text: &str| {
+            let substitute =
+                |text: String, (name, id): (&&str, &String)| text.replace(&format!("{{{name}}}"), id);
+            fixture.ids.iter().filter(|(name, _)| !name.is_empty()).fold(text.to_string(), substitute)
+        };
+        let (request, body) =
+            (format!("{} {}{}", route.method, route.path, substitute(argument)), substitute(body));
+        fixture.request(TEST_TOKEN, &request, &body)
+    }
+}
+
+/// Returns the definition of a prepared query that runs with the permissions of `token`.
+fn query_with_token(name: &str, token: &str) -> String {
+    serde_json::json!({ "Name": name, "Token": token, "Service": { "Service": "web" } }).to_string()
+}
+
+/// Returns ACL rules that grant `level` on all resource types except `missing`.
+fn rules_except(missing: Resource, level: &str) -> String {
+    let rule = |resource: Resource| match resource.has_names() {
+        true => format!("{}_prefix \"\" {{ policy = \"{level}\" }}\n", resource.as_str()),
+        false => format!("{} = \"{level}\"\n", resource.as_str()),
+    };
+    Resource::ALL
+        .into_iter()
+        .filter(|resource| *resource != Resource::Public && *resource != missing)
+        .map(rule)
+        .collect()
+}
+
+#[test]
+fn every_route_needs_exactly_its_listed_permissions() {
+    let mut failures = Vec::new();
+    for route in ROUTES {
+        let Permission(resource, access) = route.permission;
+        let has_prefix = |path: &str| resource != Resource::Public && route.path.starts_with(path);
+        let extra = EXTRA_RESOURCES.iter().filter(|(path, _)| has_prefix(path)).flat_map(|(_, extra)| *extra);
+        let required: Vec<Resource> =
+            extra.copied().chain([resource]).filter(|resource| *resource != Resource::Public).collect();
+        let baseline = Fixture::call_route(&rules_except(Resource::Public, "write"), route);
+        // Some routes fail even with all permissions, because there is no keyring and no second server.
+        let always_fails = ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"]
+            .iter()
+            .any(|path| route.path.starts_with(path));
+        if !required.is_empty()
+            && baseline.0 >= 300
+            && baseline.0 != 404
+            && (!always_fails || baseline.0 == 403)
+        {
+            failures.push(format!("{} {} with all rights: {baseline:?}", route.method, route.path));
+        }
+        for missing in Resource::ALL {
+            let response = Fixture::call_route(&rules_except(missing, "write"), route);
+            // Callers who may write ACLs see all prepared queries.
+            let sees_all_queries =
+                missing == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
+            if (response != baseline) != (required.contains(&missing) && !sees_all_queries) {
+                let details = format!("{response:?}, with it: {baseline:?}");
+                failures.push(format!("{} {} without {missing:?}: {details}", route.method, route.path));
+            }
+        }
+        let read_only_response = Fixture::call_route(&rules_except(Resource::Public, "read"), route);
+        if (read_only_response == baseline) != (access == Access::ToRead || required.is_empty()) {
+            failures
+                .push(format!("{} {} with rights to read: {read_only_response:?}", route.method, route.path));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// Regression: agent write permission for any client host was enough to stop or reload a server.
+#[test]
+fn permission_on_another_agent_does_not_apply_to_the_server() {
+    let mut fixture = Fixture::new(r#"agent "app" { policy = "write" }"#);
+    fixture.request("root", "PUT /v1/catalog/register", r#"{"Node":"app","Address":"10.0.0.9"}"#);
+    let app_token = format!("{TEST_TOKEN}\r\nX-Quorate-Agent: app");
+    for request in ["PUT /v1/agent/leave", "PUT /v1/agent/reload", "GET /v1/agent/self?node=node-1"] {
+        assert_eq!(fixture.request(&app_token, request, "").0, 403, "{request}");
+    }
+    assert_eq!(fixture.request(&app_token, "GET /v1/agent/self", "").0, 200);
+}
+
+#[test]
+fn a_blocking_query_is_authorized_again_when_it_wakes() {
+    let mut fixture = Fixture::new("key_prefix \"\" { policy = \"read\" }");
+    let [restricted, root] = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
+        let conn = connect(&mut fixture.world, slot);
+        let mut get = |query: &str| {
+            let get = format!("GET /v1/kv/app/a{query} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
+            fixture.world.send_bytes(conn, get.as_bytes());
+            receive(&mut fixture.world, conn)
+        };
+        let (_, _, index) = parse(&get(""));
+        assert_eq!(get(&format!("?index={index}")), "");
+        conn
+    });
+    let policy = format!("PUT /v1/acl/policy/{}", fixture.ids["tried"]);
+    assert_eq!(fixture.request("root", &policy, r#"{"Name":"tried"}"#).0, 200);
+    assert_eq!(receive(&mut fixture.world, restricted), "", "it knows nothing new yet");
+    fixture.request("root", "PUT /v1/kv/app/a", "new");
+    let [restricted, root] = [restricted, root].map(|conn| parse(&receive(&mut fixture.world, conn)));
+    assert!(
+        restricted.0 == 403 && restricted.1.contains("lacks permission 'key:read' on \"app/a\""),
+        "{restricted:?}"
+    );
+    assert_eq!(root.0, 200);
+}
+
+#[test]
+fn hidden_rows_are_reported_to_callers_with_a_token() {
+    let mut fixture = Fixture::new("key \"app/a\" { policy = \"read\" }");
+    fixture.request("root", "PUT /v1/kv/app/b", "");
+    let mut get = |token: &str| {
+        let get = format!("GET /v1/kv/app/?keys HTTP/1.1\r\nX-Consul-Token: {token}\r\n\r\n");
+        fixture.world.send_bytes(fixture.conn, get.as_bytes());
+        let response = receive(&mut fixture.world, fixture.conn);
+        (response.contains("X-Consul-Results-Filtered-By-Acls: true"), parse(&response).1)
+    };
+    assert_eq!(get(TEST_TOKEN), (true, r#"["app/a"]"#.into()));
+    assert_eq!(get("root"), (false, r#"["app/a","app/b"]"#.into()));
+    assert_eq!(get(""), (false, "".into()));
+    assert_eq!(get("no such token").1, ACL_NOT_FOUND);
+}
+
+#[test]
+fn secrets_are_hidden_from_callers_who_may_not_write_acls() {
+    for rules in [rules_except(Resource::Acl, "write"), rules_except(Resource::Public, "read")] {
+        for route in ROUTES {
+            let (_, response) = Fixture::call_route_raw(&rules, route);
+            assert!(!response.contains(OTHER_TOKEN), "{} {}: {response}", route.method, route.path);
+        }
+    }
+}
+
+/// Returns the `Token` field of each prepared query in a list or explain response.
+fn parse_tokens(body: &str) -> Vec<String> {
+    let json: serde_json::Value = serde_json::from_str(body).unwrap_or_else(|_| panic!("no JSON: {body}"));
+    let queries = json.as_array().cloned().unwrap_or_else(|| vec![json["Query"].clone()]);
+    queries.iter().map(|query| query["Token"].as_str().unwrap().into()).collect()
+}
+
+/// Regression: a prepared query's token, often a management token, was shown to all callers who could read the query.
+#[test]
+fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
+    let mut fixture = Fixture::new("query_prefix \"\" { policy = \"read\" }");
+    let id = fixture.ids["query"].clone();
+    assert_eq!(fixture.request("root", "POST /v1/query", &query_with_token("own", TEST_TOKEN)).0, 200);
+    for (path, expected) in [
+        ("/v1/query".into(), vec![TEST_TOKEN, OTHER_TOKEN]),
+        (format!("/v1/query/{id}"), vec![OTHER_TOKEN]),
+        ("/v1/query/all/explain".into(), vec![OTHER_TOKEN]),
+        ("/v1/query/own/explain".into(), vec![TEST_TOKEN]),
+    ] {
+        let mut get = |token: &str| {
+            let mut tokens = parse_tokens(&fixture.request(token, &format!("GET {path}"), "").1);
+            tokens.sort();
+            tokens
+        };
+        assert_eq!(get("root"), expected, "{path}");
+        assert_eq!(get(TEST_TOKEN), vec!["<hidden>"; expected.len()], "{path}");
+    }
+
+    // Both callers block on the same query.
+    let conns = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
+        let conn = connect(&mut fixture.world, slot);
+        let mut get = |query: &str| {
+            let get = format!("GET /v1/query/{id}{query} HTTP/1.1\r\nX-Consul-Token: {token}\r\n\r\n");
+            fixture.world.send_bytes(conn, get.as_bytes());
+            receive(&mut fixture.world, conn)
+        };
+        let (_, _, index) = parse(&get(""));
+        assert_eq!(get(&format!("?index={index}")), "");
+        conn
+    });
+    let updated_query = query_with_token("all", "33333333-3333-3333-3333-333333333333");
+    assert_eq!(fixture.request("root", &format!("PUT /v1/query/{id}"), &updated_query).0, 200);
+    let tokens = conns.map(|conn| parse_tokens(&parse(&receive(&mut fixture.world, conn)).1).concat());
+    assert_eq!(tokens, ["<hidden>", "33333333-3333-3333-3333-333333333333"]);
+}
+
+#[test]
+fn an_unnamed_prepared_query_is_only_accessible_by_id() {
+    let mut fixture = Fixture::new("query \"web\" { policy = \"write\" }");
+    let session = fixture.ids["session"].clone();
+    let query = format!(r#"{{"Session":"{session}","Token":"{OTHER_TOKEN}","Service":{{"Service":"web"}}}}"#);
+    let (_, response) = fixture.request("root", "POST /v1/query", &query);
+    let id = response.split('"').nth(3).unwrap();
+    assert_eq!(fixture.request(TEST_TOKEN, "GET /v1/query", "").1, "[]");
+    assert_eq!(
+        parse_tokens(&fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}"), "").1),
+        ["<hidden>"]
+    );
+    assert_eq!(fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}/explain"), "").0, 403);
+    // A template without a name would match all names.
+    let template = r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
+    let compile_count = pattern::compile_count();
+    assert_eq!(fixture.request(TEST_TOKEN, "POST /v1/query", template).0, 403);
+    assert_eq!(pattern::compile_count(), compile_count, "no work is done for callers without the right");
+    assert_eq!(fixture.request("root", "POST /v1/query", template).0, 200);
+}
+
+#[test]
+fn an_alias_check_does_not_quote_a_protected_check() {
+    let mut fixture = Fixture::new(r#"service "mine" { policy = "write" }"#);
+    assert_eq!(fixture.request("root", "PUT /v1/agent/check/fail/service:web?note=confidential", "").0, 200);
+    let service = r#"{"Name":"mine","Check":{"AliasService":"web"}}"#;
+    assert_eq!(fixture.request(TEST_TOKEN, "PUT /v1/agent/service/register", service).0, 200);
+    let mut responses = (0..10).map(|_| fixture.request(TEST_TOKEN, "GET /v1/agent/checks", "").1);
+    let checks = responses.find(|checks| checks.contains("failing")).expect("the alias mirrors the failure");
+    assert!(!checks.contains("confidential"), "{checks}");
+}

@@ -1,0 +1,70 @@
+//! Hundreds of calls on one connection, as a Kubernetes API server sends them.
+
+use quorate_base::Nanos;
+use quorate_wire::client::GrpcEvent;
+
+use super::requests::{PUT, RANGE, put_request};
+use super::{Client, World, world};
+
+/// Returns a client with three megabytes of unread output, and with `puts` further calls parked by backpressure.
+fn backlogged_client(world: &mut World, puts: usize) -> Client {
+    let mut client = Client::new(world, 0);
+    assert_eq!(client.call(world, PUT, &put_request(b"large", &vec![7; 1 << 20])).1, 0);
+    world.net.stalled.push(client.conn);
+    let mut out = Vec::new();
+    for _ in 0..3 {
+        client.grpc.call(&mut out, RANGE, &put_request(b"large", b""));
+    }
+    client.exchange(world, &out);
+    world.logged_commands.clear();
+    out.clear();
+    for _ in 0..puts {
+        client.grpc.call(&mut out, PUT, &put_request(b"k", b"v"));
+    }
+    client.exchange(world, &out);
+    assert!(world.logged_commands.is_empty(), "their client has too much to read already");
+    client
+}
+
+/// Counts the calls that ended with `expected_code`.
+fn count_ended(events: &[GrpcEvent], expected_code: u8) -> usize {
+    events
+        .iter()
+        .filter(|events| matches!(events, GrpcEvent::Ended(_, code, _) if *code == expected_code))
+        .count()
+}
+
+/// Regression: a new request's deadline overwrote the connection's timer, which delayed parked calls until that deadline.
+#[test]
+fn parked_calls_resume_when_the_output_drains() {
+    let mut world = world();
+    let mut client = backlogged_client(&mut world, 300);
+    world.net.stalled.clear();
+    for n in 0..200 {
+        world.turn();
+        world.apply();
+        client.grpc.timeout = format!("{}m", 5000 - n);
+        let mut out = Vec::new();
+        client.grpc.call(&mut out, PUT, &put_request(b"k", b"v"));
+        world.send_bytes(client.conn, &out);
+    }
+    let events = client.exchange(&mut world, &[]);
+    assert_eq!(count_ended(&events, 0), 3 + 300 + 200);
+    assert_eq!(world.edge.counters().timed_out.read(), 0);
+}
+
+#[test]
+fn calls_that_time_out_are_counted() {
+    let mut world = world();
+    let mut client = backlogged_client(&mut world, 30);
+    world.now = world.now.plus(Nanos(8_000_000_000));
+    world.run_until_idle();
+    assert_eq!(world.edge.counters().timed_out.read(), 30);
+    world.net.stalled.clear();
+    let events = client.exchange(&mut world, &[]);
+    assert_eq!(
+        (count_ended(&events, 0), count_ended(&events, 14)),
+        (3, 30),
+        "calls answered in time are complete"
+    );
+}

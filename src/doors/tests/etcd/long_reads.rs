@@ -1,0 +1,126 @@
+//! Ranges that take several turns.
+
+use quorate_base::ConnId;
+use quorate_doors::RevokedViews;
+use quorate_doors::etcd::CLIENT_LISTENER;
+use quorate_pipeline::account::MemoryAccount;
+use quorate_pipeline::message::EdgeOut;
+use quorate_realms::kv::ops::{Op, Put};
+use quorate_wire::protobuf::{fields, number_in, put_bytes, put_number};
+use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
+use serde_json::Value;
+
+use super::http::post;
+use super::{Client, world};
+use crate::world::World;
+
+const END_REVISION: u64 = 3_002;
+
+/// Each key is its own revision. The values alternate.
+fn populated_world() -> World {
+    let mut world = world();
+    for n in 2..END_REVISION {
+        let put = Put { key: n.to_be_bytes().into(), value: vec![n as u8 % 2; 400], ..Put::default() };
+        world.install_snapshot(&Op::Put(put).encode());
+        world.turn();
+    }
+    world
+}
+
+/// Returns the output of a connection, and checks the work of each turn.
+fn run(world: &mut World, conn: ConnId) -> Vec<u8> {
+    let (mut output, counters) = (Vec::new(), world.edge.counters());
+    for _ in 0..100 {
+        world.now.0 += 1000;
+        world.turn();
+        world.apply();
+        assert!(counters.unsent_bytes.read() < 600_000);
+        output.append(&mut world.take_bytes(conn));
+    }
+    output
+}
+
+fn range_request(options: &str) -> String {
+    format!(r#"{{"key":"AA==","range_end":"AA=="{options}}}"#)
+}
+
+fn by_value_descending() -> impl Iterator<Item = u64> {
+    (3..END_REVISION).step_by(2).chain((2..END_REVISION).step_by(2))
+}
+
+#[test]
+fn the_gateway_sends_a_long_range_in_parts() {
+    let mut world = populated_world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    for (options, expected) in [
+        ("", Vec::from_iter(2..END_REVISION)),
+        (r#","limit":1500"#, (2..1502).collect()),
+        (r#","max_mod_revision":9"#, (2..10).collect()),
+        (r#","min_mod_revision":2990"#, (2990..END_REVISION).collect()),
+        (r#","min_mod_revision":9999"#, vec![]),
+        (r#","sort_target":"MOD","sort_order":"ASCEND","limit":2"#, vec![2, 3]),
+        (r#","sort_target":"VALUE","sort_order":"DESCEND""#, by_value_descending().collect()),
+    ] {
+        world.send_bytes(conn, &post("/v3/kv/range", &range_request(options)));
+        let input = &mut &run(&mut world, conn)[..];
+        let mut response = take_head::<HEADERS_MAX>(input).unwrap().unwrap();
+        assert!(response.take_body(input, 1 << 30).unwrap() == BodyStatus::Complete);
+        let json: Value = serde_json::from_slice(&response.body).unwrap();
+        let revision = |record: &Value| record["mod_revision"].as_str().unwrap().parse::<u64>().unwrap();
+        assert!(json["kvs"].as_array().into_iter().flatten().map(revision).eq(expected), "{options}");
+        assert!(json["count"] == "3000" && json["header"]["revision"] == "3001", "{options}");
+        assert_eq!(json["more"] == true, options.contains("limit"));
+    }
+}
+
+#[test]
+fn a_sorted_range_counts_only_the_records_within_its_limit() {
+    let mut world = populated_world();
+    world.edge.set_account(MemoryAccount::new(2 << 20, 1).into(), 0);
+    let (mut client, mut request, mut out) = (Client::new(&mut world, 0), Vec::new(), Vec::new());
+    [1, 2].into_iter().for_each(|field| put_bytes(&mut request, field, &[0]));
+    put_number(&mut request, 5, 2); // Descending,
+    put_number(&mut request, 6, 4); // by value.
+    let mut limited = request.clone();
+    put_number(&mut limited, 3, 500);
+    let (response, ..) = client.call(&mut world, "/etcdserverpb.KV/Range", &limited);
+    let records = fields(&response).filter(|(number, _)| *number == 2);
+    assert!(records.map(|(_, record)| number_in(record.bytes(), 3)).eq(by_value_descending().take(500)));
+    assert_eq!((number_in(&response, 3), number_in(&response, 4)), (1, 3000));
+    client.grpc.call(&mut out, "/etcdserverpb.KV/Range", &request);
+    client.exchange(&mut world, &out);
+    assert_eq!(world.net.closed, [client.conn]);
+}
+
+fn stalled_reader(world: &mut World, slot: u32) -> ConnId {
+    let conn = world.connect_to(slot, CLIENT_LISTENER);
+    world.net.stalled.push(conn);
+    world.send_bytes(conn, &post("/v3/kv/range", &range_request("")));
+    run(world, conn);
+    conn
+}
+
+#[test]
+fn reader_of_a_revoked_view_is_disconnected() {
+    let mut world = populated_world();
+    let conn = stalled_reader(&mut world, 0);
+    for (views, closed) in [(vec![], vec![]), (world.views.clone(), vec![conn])] {
+        world.send_to_edge(EdgeOut::Revoked(RevokedViews::new(views).into()));
+        world.turn();
+        assert_eq!(world.net.closed, closed);
+    }
+    assert_eq!(world.views[0].strong_count(), 0);
+}
+
+#[test]
+fn a_slow_reader_of_json_gets_the_end_only_if_the_range_is_complete() {
+    for (seconds, is_complete) in [(20, true), (400, false)] {
+        let mut world = populated_world();
+        let conn = stalled_reader(&mut world, 0);
+        world.now.0 += seconds * 1_000_000_000;
+        world.turn();
+        world.net.stalled.clear();
+        assert_eq!(run(&mut world, conn).ends_with(b"\r\n0\r\n\r\n"), is_complete);
+        assert_eq!(world.net.closed.is_empty(), is_complete);
+    }
+}

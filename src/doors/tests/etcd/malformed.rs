@@ -1,0 +1,170 @@
+//! Malformed input. The sender may lose its call or connection, but other clients must be unaffected.
+
+use quorate_base::Rng;
+use quorate_doors::etcd::CLIENT_LISTENER;
+use quorate_doors::etcd::Config;
+use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::http2::{frame, put_frame_header};
+use quorate_wire::protobuf::put_bytes;
+use quorate_wire::server::STREAMS_MAX;
+
+use super::{Client, watch_count, world, world_with_config};
+
+const PATHS: [&str; 9] = [
+    "/etcdserverpb.KV/Put",
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.KV/RangeStream",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/v3lockpb.Lock/Lock",
+    "/grpc.health.v1.Health/Watch",
+];
+
+/// Prefixes of HTTP/1.1 requests, to which the test appends random bytes.
+const HTTP1_PREFIXES: [&str; 5] = [
+    "POST /v3/kv/range HTTP/1.1\r\ncontent-length: 7\r\n\r\n",
+    "POST /v3/watch HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n9\r\n{\"create_\r\n",
+    "GET /readyz?verbose HTTP/1.1\r\n\r\n",
+    "GET /v3/watch HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: 13\r\n\
+     sec-websocket-key: a\r\n\r\n",
+    "GET /v3/watch HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: 13\r\n\
+     sec-websocket-key: a\r\n\r\n\x01\u{3}",
+];
+
+/// Generates random client input with a few bits flipped.
+fn random_input(rng: &mut Rng) -> Vec<u8> {
+    let mut grpc = GrpcClient::default();
+    let mut stream = grpc.connect();
+    for _ in 0..rng.between(1, 12) {
+        let mut message: Vec<u8> = (0..rng.below(40)).map(|_| rng.next_u64() as u8).collect();
+        if rng.chance(0.5) {
+            message.clear();
+            put_bytes(&mut message, 1, &[b'a' + rng.below(3) as u8]);
+        }
+        let path = *rng.pick(&PATHS);
+        let call = grpc.start_call(&mut stream, path);
+        grpc.write_message(&mut stream, call, &message, rng.chance(0.7));
+    }
+    for _ in 0..rng.below(5) {
+        let offset = rng.below(stream.len() as u64) as usize;
+        stream[offset] ^= 1 << rng.below(8);
+    }
+    if rng.chance(0.3) {
+        stream = rng.pick(&HTTP1_PREFIXES).as_bytes().to_vec();
+        stream.extend((0..rng.below(40)).map(|_| rng.next_u64() as u8));
+    }
+    stream
+}
+
+#[test]
+fn random_bytes_do_not_crash_the_door() {
+    for seed in 0..400 {
+        let (mut rng, mut world) = (Rng::new(seed), world());
+        let mut bystander = Client::new(&mut world, 9);
+        for slot in 0..4 {
+            let (conn, stream) = (world.connect_to(slot, CLIENT_LISTENER), random_input(&mut rng));
+            world.send_fragmented(conn, &stream, &mut rng);
+            world.run_until_idle();
+            if rng.chance(0.5) {
+                world.disconnect(conn);
+            }
+        }
+        let (_, code, text) = bystander.call(&mut world, PATHS[0], b"\x0a\x01k");
+        assert_eq!((code, text.as_str()), (0, ""), "seed {seed}");
+    }
+}
+
+/// Regression: each frame copied the whole partial message, so one megabyte in four-byte frames blocked the edge for 30 s.
+#[test]
+fn a_message_in_many_frames_takes_linear_time() {
+    let (mut world, mut out, mut message) = (world(), Vec::new(), Vec::new());
+    let mut client = Client::new(&mut world, 0);
+    put_bytes(&mut message, 1, b"k");
+    put_bytes(&mut message, 2, &[7; 1 << 20]);
+    let stream = client.grpc.start_call(&mut out, PATHS[0]);
+    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    for part in framed.chunks(4) {
+        put_frame_header(&mut out, part.len(), frame::DATA, 0, stream);
+        out.extend_from_slice(part);
+    }
+    let start = std::time::Instant::now();
+    let events = client.exchange(&mut world, &out);
+    assert!(matches!(events[..], [GrpcEvent::Message(..), GrpcEvent::Ended(_, 0, _)]), "{events:?}");
+    assert!(start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
+}
+
+/// A malformed or truncated message ends its call with grpc-go's error, and cancels the call's watches.
+#[test]
+fn a_malformed_message_ends_its_call() {
+    let (mut world, parse_error) = (world(), "proto: cannot parse invalid wire-format data");
+    let mut client = Client::new(&mut world, 0);
+    let create_request = b"\x0a\x03\x0a\x01k";
+    for (path, bytes, is_last, code, text) in [
+        (PATHS[4], &b"\0\0\0\0\x01\x0a"[..], false, 13, "grpc: failed to unmarshal the received message: "),
+        (PATHS[5], b"\0\0\0\0\x01\x08", false, 13, "grpc: failed to unmarshal the received message: "),
+        (PATHS[4], b"\0\0\0\0\x09", true, 13, "unexpected EOF"),
+        (
+            PATHS[4],
+            b"\x01\0\0\0\x01x",
+            false,
+            13,
+            "grpc: compressed flag set with identity or empty encoding",
+        ),
+        (PATHS[0], b"\x02\0\0\0\x01x", true, 13, "grpc: received unexpected payload format 2"),
+        (PATHS[0], b"\0\0\0\0\x09xx", true, 2, "unexpected EOF"),
+        (PATHS[0], b"", true, 2, "EOF"),
+        (
+            "/etcdserverpb.Auth/RoleAdd",
+            b"\0\0\0\0\x03\x0a\x01\xff",
+            true,
+            13,
+            "grpc: error unmarshalling request: string",
+        ),
+    ] {
+        let mut out = Vec::new();
+        let stream = client.grpc.start_call(&mut out, path);
+        if path == PATHS[4] {
+            client.grpc.write_message(&mut out, stream, create_request, false);
+        }
+        put_frame_header(&mut out, bytes.len(), frame::DATA, u8::from(is_last) * frame::END_STREAM, stream);
+        out.extend_from_slice(bytes);
+        let events = client.exchange(&mut world, &out);
+        let Some(GrpcEvent::Ended(_, actual_code, actual_text)) = events.last() else {
+            panic!("{path}: {events:?}")
+        };
+        assert!(*actual_code == code && actual_text.starts_with(text), "{path}: {actual_code} {actual_text}");
+        assert!(!text.ends_with(": ") || actual_text.ends_with(parse_error), "{actual_text}");
+    }
+    assert_eq!(watch_count(&mut world), 0);
+}
+
+/// Exceeding a limit affects only the offending client, and is counted.
+#[test]
+fn calls_and_connections_per_client_are_limited() {
+    let mut world = world_with_config(Config { per_address_max: 2, ..Config::default() });
+    let mut client = Client::new(&mut world, 0);
+    let mut out = Vec::new();
+    let calls: Vec<u32> =
+        (0..STREAMS_MAX + 2).map(|_| client.grpc.start_call(&mut out, "/etcdserverpb.Watch/Watch")).collect();
+    let events = client.exchange(&mut world, &out);
+    let rejected: Vec<u32> = events
+        .iter()
+        .map(|events| if let GrpcEvent::Ended(stream, ..) = events { *stream } else { 0 })
+        .collect();
+    assert_eq!(rejected, calls[STREAMS_MAX..]);
+    assert_eq!(Client::new(&mut world, 1).call(&mut world, PATHS[1], b"\x0a\x01k").1, 0);
+    let third_conn = world.connect_to(2, CLIENT_LISTENER);
+    world.run_until_idle();
+    assert!(world.net.closed.contains(&third_conn));
+    let counts = world.etcd_counters.limits.all().map(|metric| (metric.name, metric.value));
+    let expected = [
+        ("streams", STREAMS_MAX as u64),
+        ("streams_refused", 2),
+        ("watches", 0),
+        ("watches_refused", 0),
+        ("connections_refused", 1),
+    ];
+    assert_eq!(counts.collect::<Vec<_>>(), expected);
+}

@@ -1,0 +1,218 @@
+//! Tests that permissions are checked before a request is hashed, decompressed or proposed, and that the memory account limits
+//! the memory of calls.
+
+use std::sync::Arc;
+
+use quorate_doors::ClusterView;
+use quorate_doors::etcd::LEVEL;
+use quorate_pipeline::account::MemoryAccount;
+use quorate_pipeline::message::EdgeOut;
+use quorate_wire::client::GrpcEvent;
+use quorate_wire::gzip::{Compressor, GzipStream};
+use quorate_wire::hpack;
+use quorate_wire::http2::{frame, put_frame_header};
+use quorate_wire::protobuf::put_bytes;
+
+use super::users::enable_auth;
+use super::{Client, world};
+use crate::world::World;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
+
+pub(super) fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
+    let mut message = Vec::new();
+    put_bytes(&mut message, 1, first);
+    put_bytes(&mut message, 2, second);
+    message
+}
+
+/// Notifies the doors that authentication is enabled, as the apply stage does.
+pub(super) fn publish_auth_enabled(world: &mut World) {
+    let cluster_view = ClusterView { level: LEVEL, ..ClusterView::default() };
+    cluster_view.live.auth_revision.set(1);
+    world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
+    world.run_until_idle();
+    world.logged_commands.clear();
+}
+
+fn status_codes(events: Vec<GrpcEvent>) -> Vec<u8> {
+    events
+        .iter()
+        .filter_map(|events| if let GrpcEvent::Ended(_, code, _) = events { Some(*code) } else { None })
+        .collect()
+}
+
+fn add_users(world: &mut World, client: &mut Client, count: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    for n in 0..count {
+        client.grpc.call(
+            &mut out,
+            USER_ADD,
+            &encode_pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"),
+        );
+    }
+    status_codes(client.exchange(world, &out))
+}
+
+fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
+    let (mut compressed, mut header, mut out) = (Vec::new(), Vec::new(), Vec::new());
+    GzipStream::default().put(
+        &mut Compressor::default(),
+        &encode_pair(b"a", &vec![0; 500_000]),
+        true,
+        &mut compressed,
+    );
+    hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
+    for _ in 0..count {
+        let start = out.len();
+        let stream = client.grpc.start_call(&mut out, PUT);
+        out[start + 4] &= !frame::END_HEADERS;
+        put_frame_header(&mut out, header.len(), frame::CONTINUATION, frame::END_HEADERS, stream);
+        out.extend_from_slice(&header);
+        let flag_offset = out.len() + frame::HEADER_BYTES;
+        client.grpc.write_message(&mut out, stream, &compressed, true);
+        out[flag_offset] = 1;
+    }
+    out
+}
+
+#[test]
+fn new_passwords_are_hashed_only_for_root() {
+    let mut world = world();
+    enable_auth(&mut world);
+    for (slot, name, expected) in [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])]
+    {
+        let mut client = Client::with_subject(&mut world, slot, name);
+        assert_eq!(add_users(&mut world, &mut client, 1), expected);
+        assert_eq!(world.password_worker.has_tasks(), expected.is_empty());
+    }
+}
+
+#[test]
+fn the_jobs_of_a_closed_connection_are_dropped() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 0);
+    add_users(&mut world, &mut client, 10);
+    assert!(world.password_worker.has_tasks());
+    world.disconnect(client.conn);
+    assert!(!world.password_worker.has_tasks());
+}
+
+#[test]
+fn hashing_is_fair_across_addresses_and_connections() {
+    let mut world = world();
+    let (mut greedy_client, mut same_host_client) = (Client::new(&mut world, 0), Client::new(&mut world, 1));
+    world.client_address = "10.0.0.1:9".parse().unwrap();
+    let mut remote_client = Client::new(&mut world, 2);
+    assert_eq!(add_users(&mut world, &mut greedy_client, 70), [8; 6]);
+    add_users(&mut world, &mut same_host_client, 1);
+    add_users(&mut world, &mut remote_client, 2);
+    for _ in 0..4 {
+        world.password_worker.run_next_job();
+    }
+    assert_eq!(status_codes(same_host_client.exchange(&mut world, b"")), [0]);
+    assert_eq!(status_codes(remote_client.exchange(&mut world, b"")), [0, 0]);
+}
+
+#[test]
+fn a_write_without_a_user_is_not_logged() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 0);
+    publish_auth_enabled(&mut world);
+    assert_eq!(
+        client.call(&mut world, PUT, &encode_pair(b"a", b"")).1,
+        0,
+        "the node lags: authentication is off"
+    );
+    enable_auth(&mut world);
+    world.logged_commands.clear();
+    assert_eq!(client.call(&mut world, PUT, &encode_pair(b"a", b"")).1, 3);
+    let login = encode_pair(&[b'n'; 10_000], b"");
+    assert_eq!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &login).1, 3);
+    assert!(world.logged_commands.is_empty());
+}
+
+#[test]
+fn a_large_request_without_a_user_is_not_decompressed() {
+    let mut world = world();
+    enable_auth(&mut world);
+    publish_auth_enabled(&mut world);
+    let mut client = Client::new(&mut world, 0);
+    let (out, work) = (compressed_puts(&mut client, 1), world.edge.total_work());
+    assert_eq!(status_codes(client.exchange(&mut world, &out)), [3]);
+    assert!(world.logged_commands.is_empty() && world.edge.total_work() - work < 100_000);
+}
+
+#[test]
+fn a_node_that_lags_accepts_a_large_request_without_a_user() {
+    let mut world = world();
+    publish_auth_enabled(&mut world);
+    let mut client = Client::new(&mut world, 0);
+    let out = compressed_puts(&mut client, 1);
+    assert_eq!(status_codes(client.exchange(&mut world, &out)), [0]);
+}
+
+#[test]
+fn a_turn_decompresses_one_large_request() {
+    let mut world = world();
+    let mut client = Client::new(&mut world, 0);
+    let out = compressed_puts(&mut client, 5);
+    world.logged_commands.clear();
+    world.send_bytes(client.conn, &out);
+    world.turn();
+    assert_eq!(world.logged_commands.len(), 1);
+    assert_eq!(status_codes(client.exchange(&mut world, b"")), [0; 5]);
+}
+
+#[test]
+fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
+    let watch = encode_pair(&encode_pair(&[b'k'; 1000], b""), b"");
+    let open_partial_put = |client: &mut Client, out: &mut Vec<u8>| {
+        let stream = client.grpc.start_call(out, PUT);
+        client.grpc.write_message(out, stream, &[0; 8 * frame::SIZE_MAX - 5], false);
+        out.truncate(out.len() - frame::HEADER_BYTES - frame::SIZE_MAX);
+        stream
+    };
+    let open_watches = |client: &mut Client, out: &mut Vec<u8>| {
+        let stream = client.grpc.start_call(out, "/etcdserverpb.Watch/Watch");
+        (0..50).for_each(|_| client.grpc.write_message(out, stream, &watch, false));
+        stream
+    };
+    check_charges("requests", open_partial_put);
+    check_charges("watches", open_watches);
+}
+
+/// Checks that a call's memory is charged to `category` until the call ends. `open` encodes a call that holds more than 100 KB.
+fn check_charges(category: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32) {
+    let (mut world, account) = (world(), Arc::new(MemoryAccount::new(1 << 20, 1)));
+    world.edge.set_account(account.clone(), 0);
+    let charged_bytes = || account.usage_by_category().find(|(name, _)| *name == category).unwrap().1;
+    let (mut client, mut out) = (Client::new(&mut world, 0), Vec::new());
+    let stream = open(&mut client, &mut out);
+    client.exchange(&mut world, &std::mem::take(&mut out));
+    assert!(charged_bytes() > 100_000, "{category}: {}", charged_bytes());
+    client.grpc.cancel(&mut out, stream);
+    client.exchange(&mut world, &std::mem::take(&mut out));
+    assert!(charged_bytes() < 4_000, "{category}: {}", charged_bytes());
+    for _ in 0..10 {
+        open(&mut client, &mut out);
+    }
+    client.exchange(&mut world, &out);
+    assert_eq!((charged_bytes(), &world.net.closed[..]), (0, &[client.conn][..]));
+}
+
+#[test]
+fn a_turn_parses_few_large_transactions() {
+    let mut world = world();
+    let (mut client, mut out, mut nested) = (Client::new(&mut world, 0), Vec::new(), Vec::new());
+    put_bytes(&mut nested, 4, &encode_pair(b"", &encode_pair(&encode_pair(b"k", b""), b"")).repeat(20));
+    for _ in 0..40 {
+        client.grpc.call(&mut out, "/etcdserverpb.KV/Txn", &encode_pair(b"", &nested).repeat(20));
+    }
+    world.logged_commands.clear();
+    world.send_bytes(client.conn, &out);
+    world.turn();
+    assert!((1..10).contains(&world.logged_commands.len()), "{}", world.logged_commands.len());
+    assert_eq!(status_codes(client.exchange(&mut world, b"")), [0; 40]);
+}

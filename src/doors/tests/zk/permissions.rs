@@ -1,0 +1,255 @@
+//! Runs every operation, as every kind of client, on a znode with a restrictive ACL.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use quorate_base::Identity;
+use quorate_doors::zk::{Config, auth};
+use quorate_realms::tree::jute::Write;
+use quorate_realms::tree::ops::{code, op};
+
+use super::harness::Harness;
+use super::requests::{Client, Frame, path_and_int, path_record, read_record, set_record};
+
+const SECRET: &[u8] = b"the secret";
+const PASSWORDS: [&[u8]; 2] = [b"ann:sesame", b"eve:guessed"];
+
+/// Captures log output.
+#[derive(Clone, Default)]
+struct LogCapture(Arc<Mutex<Vec<u8>>>);
+
+impl io::Write for LogCapture {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap().extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl LogCapture {
+    /// Runs `f` and returns its log output.
+    fn capture(f: impl FnOnce()) -> String {
+        let log = LogCapture::default();
+        let writer = log.clone();
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
+        tracing::subscriber::with_default(subscriber.finish(), f);
+        let bytes = log.0.lock().unwrap().clone();
+        String::from_utf8(bytes).unwrap()
+    }
+}
+
+/// A request's record, and its expected result for a client without permissions.
+enum TestCase {
+    /// The request is denied. The string is the target that the audit log must record.
+    Denied(Vec<u8>, &'static str),
+    /// The request reveals only public data or data about the client itself.
+    Harmless(Vec<u8>),
+}
+
+pub(super) fn auth_record(scheme: &[u8], credentials: &[u8]) -> Vec<u8> {
+    let mut out = vec![0; 4];
+    out.put_bytes(scheme);
+    out.put_bytes(credentials);
+    out
+}
+
+/// Returns an ACL that grants access only to the user `ann`, by password or by certificate.
+fn owner_acl() -> Vec<u8> {
+    let digest = auth::digest(PASSWORDS[0]);
+    let mut out = Vec::new();
+    out.put_i32(2);
+    for (scheme, id) in [(&b"digest"[..], &digest[..]), (b"x509", b"CN=ann")] {
+        out.put_i32(31);
+        out.put_bytes(scheme);
+        out.put_bytes(id);
+    }
+    out
+}
+
+pub(super) fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
+    let mut out = Vec::new();
+    out.put_bytes(path.as_bytes());
+    out.put_bytes(SECRET);
+    out.extend_from_slice(&owner_acl());
+    out.put_i32(if ttl.is_some() { 5 } else { 0 });
+    ttl.into_iter().for_each(|ttl| out.put_i64(ttl));
+    out
+}
+
+fn multi(code: i32, record: &[u8]) -> Vec<u8> {
+    super::requests::multi_record(&[(code, record.to_vec())])
+}
+
+/// A record that restores every kind of watch on `/hers`, with a last seen zxid of 0.
+fn set_watches_record(list_count: usize) -> Vec<u8> {
+    let mut out = vec![0; 8];
+    for _ in 0..list_count {
+        out.put_i32(1);
+        out.put_bytes(b"/hers");
+    }
+    out
+}
+
+fn test_case(code: i32) -> TestCase {
+    use TestCase::{Denied, Harmless};
+    match code {
+        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_IF_NOT_EXISTS => {
+            Denied(create("/hers/new", None), "/hers/new")
+        }
+        op::CREATE_TTL => Denied(create("/hers/new", Some(1000)), "/hers/new"),
+        op::DELETE | op::TRY_REMOVE | op::REMOVE_RECURSIVE => {
+            Denied(path_and_int("/hers/child", -1), "/hers/child")
+        }
+        op::CHECK_NOT_EXISTS | op::LIST_RECURSIVE => Denied(path_and_int("/hers", -1), "/hers"),
+        op::CHECK_STAT => Denied([path_and_int("/hers", -1), vec![0xff; 68]].concat(), "/hers"),
+        op::FILTERED_LIST | op::LIST_WITH_DATA => {
+            Denied([read_record("/hers", true), vec![0, 1, 1]].concat(), "/hers")
+        }
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            Denied(read_record("/hers", true), "/hers")
+        }
+        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => Denied(path_record("/hers"), "/hers"),
+        op::SET_DATA => Denied(set_record("/hers"), "/hers"),
+        op::SET_ACL => {
+            let mut record = path_record("/hers");
+            record.extend_from_slice(&owner_acl());
+            record.put_i32(-1);
+            Denied(record, "/hers")
+        }
+        op::MULTI => Denied(multi(op::SET_DATA, &set_record("/hers")), "/hers"),
+        op::MULTI_READ => Denied(multi(op::GET_DATA, &read_record("/hers", false)), "/hers"),
+        op::RECONFIG => Denied([&[0xff; 12][..], &[0; 8]].concat(), ""),
+        op::SASL => Denied(path_record("token"), ""),
+        op::AUTH => Denied(auth_record(b"digest", b"super:guessed"), "super"),
+        op::SET_WATCHES => Harmless(set_watches_record(3)),
+        op::SET_WATCHES2 => Harmless(set_watches_record(5)),
+        op::ADD_WATCH => Harmless(path_and_int("/hers", 1)),
+        op::CHECK_WATCHES | op::REMOVE_WATCHES => Harmless(path_and_int("/hers", 3)),
+        op::GET_EPHEMERALS | op::SYNC => Harmless(path_record("/")),
+        op::PING | op::WHO_AM_I | op::CLOSE_SESSION => Harmless(Vec::new()),
+        // Clients cannot send these as standalone requests.
+        op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => {
+            Harmless(path_and_int("/hers", -1))
+        }
+        unknown_op => panic!("say here how {} is tried, and what is to come of it", op::name(unknown_op)),
+    }
+}
+
+/// A client's credentials, its name in the audit log, and whether it may access the znode.
+struct Caller {
+    subject: Option<&'static str>,
+    password: Option<&'static [u8]>,
+    audit_name: &'static str,
+    is_allowed: bool,
+}
+
+const fn caller(
+    subject: Option<&'static str>,
+    password: Option<&'static [u8]>,
+    audit_name: &'static str,
+    is_allowed: bool,
+) -> Caller {
+    Caller { subject, password, audit_name, is_allowed }
+}
+
+const CALLERS: [Caller; 7] = [
+    caller(None, None, "anybody", false),
+    caller(None, Some(PASSWORDS[1]), "user:eve", false),
+    caller(Some("CN=eve"), None, "CN=eve", false),
+    caller(Some("CN=eve"), Some(PASSWORDS[1]), "CN=eve user:eve", false),
+    caller(None, Some(PASSWORDS[0]), "user:ann", true),
+    caller(Some("CN=ann"), None, "CN=ann", true),
+    caller(None, Some(b"super:test"), "super user:super", true),
+];
+
+impl Caller {
+    fn connect(&self, harness: &mut Harness) -> Client {
+        let identity =
+            self.subject.map(|subject| Identity { subject: subject.into(), ..Identity::default() });
+        let conn = harness.connect_as("10.0.0.66:6".parse().unwrap(), identity.as_ref());
+        let mut client = Client::handshake(harness, conn);
+        if let Some(password) = self.password {
+            assert_eq!(client.call(harness, op::AUTH, &auth_record(b"digest", password)).err, 0);
+        }
+        client
+    }
+
+    /// Sends one request, lets Ann change the znode, and returns all frames that this client has received.
+    fn try_request(&self, code: i32, record: &[u8]) -> Vec<Frame> {
+        let digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".into());
+        let mut harness = Harness::new(Config { super_digest: digest, ..Config::default() });
+        let mut ann = CALLERS[4].connect(&mut harness);
+        for path in ["/hers", "/hers/child"] {
+            assert_eq!(ann.call(&mut harness, op::CREATE, &create(path, None)).err, 0);
+        }
+        let mut client = self.connect(&mut harness);
+        client.send(&mut harness, code, record);
+        harness.run_until_idle();
+        let mut frames = client.receive(&mut harness);
+        ann.call(&mut harness, op::SET_DATA, &set_record("/hers"));
+        ann.call(&mut harness, op::CREATE, &create("/hers/later", None));
+        ann.call(&mut harness, op::DELETE, &path_and_int("/hers/later", -1));
+        frames.extend(client.receive(&mut harness));
+        frames
+    }
+}
+
+fn contains(bytes: &[u8], needle: &[u8]) -> bool {
+    bytes.windows(needle.len()).any(|window| window == needle)
+}
+
+#[test]
+fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
+    let hash = auth::digest(PASSWORDS[0]);
+    for &(code, name) in op::ALL {
+        for caller in &CALLERS {
+            let case = format!("{name} by {}", caller.audit_name);
+            let (record, denied_path) = match test_case(code) {
+                TestCase::Denied(record, action) => (record, Some(action)),
+                TestCase::Harmless(record) => (record, None),
+            };
+            let mut frames = Vec::new();
+            let log = LogCapture::capture(|| frames = caller.try_request(code, &record));
+            let secrets = [&b"sesame"[..], b"guessed", b"test", &hash[4..], SECRET];
+            assert!(!secrets.iter().any(|secret| contains(log.as_bytes(), secret)), "{case}: {log}");
+            let always_denied = matches!(code, op::RECONFIG | op::SASL | op::AUTH);
+            if let Some(denied_path) = denied_path.filter(|_| always_denied || !caller.is_allowed) {
+                // The auth request has added `user:super` to the caller's identities.
+                let suffix = if code == op::AUTH { " user:super" } else { "" };
+                let audit_name = format!("{}{suffix}", caller.audit_name).replace("anybody user", "user");
+                let action = format!("{name} {denied_path}");
+                let line = format!(
+                    "audit who=\"{audit_name}\" from=10.0.0.66:6 door=zk what=\"{}\" result=refused",
+                    action.trim_end()
+                );
+                assert_eq!(log.matches(&line).count(), 1, "{case}: {line}: {log}");
+            } else {
+                assert!(!log.contains("result=refused"), "{case}: {log}");
+            }
+            if caller.is_allowed {
+                assert!(frames.iter().all(|frame| frame.err != code::NO_AUTH), "{case}: {frames:?}");
+                continue;
+            }
+            // An unauthorized caller receives at most one response, no events, and none of the protected data.
+            assert!(frames.len() <= 1, "{case}: {frames:?}");
+            let body = frames.first().map_or(&[][..], |frame| &frame.body);
+            for needle in [SECRET, &hash[4..], b"hers", b"child", b"ann"] {
+                assert!(!contains(body, needle), "{case}: {frames:?}");
+            }
+            if denied_path.is_some() && !always_denied && !matches!(code, op::MULTI | op::MULTI_READ) {
+                assert_eq!((frames[0].err, body), (code::NO_AUTH, &[][..]), "{case}");
+            }
+        }
+    }
+}
+
+/// Restored watches report missed changes only for znodes that the client may read.
+#[test]
+fn restored_watches_do_not_reveal_hidden_nodes() {
+    let frame_count = |caller: &Caller| caller.try_request(op::SET_WATCHES, &set_watches_record(3)).len();
+    assert_eq!(frame_count(&CALLERS[0]), 1);
+    assert!(frame_count(&CALLERS[4]) > 3);
+}

@@ -1,0 +1,580 @@
+//! Tests of the responses and events that a client receives.
+
+use std::sync::Arc;
+
+use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
+use quorate_doors::zk::{Config, ServerStats, wire};
+use quorate_realms::tree::acl;
+use quorate_realms::tree::jute::{Reader, Stat, Write};
+use quorate_realms::tree::ops::{code, kind, op};
+use quorate_state::{Command, Envelope};
+
+use super::harness::Harness;
+
+/// A frame from the server.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Frame {
+    pub xid: i32,
+    pub zxid: i64,
+    pub err: i32,
+    pub body: Vec<u8>,
+}
+
+pub struct Client {
+    pub conn: ConnId,
+    xid: i32,
+    pub session: u64,
+    pub password: [u8; 16],
+}
+
+pub fn harness() -> Harness {
+    Harness::new(Config { allowed_words: vec!["*".into()], ..Config::default() })
+}
+
+pub fn connect_frame(last_zxid: i64, session: u64, password: &[u8; 16]) -> Vec<u8> {
+    let mut out = Vec::new();
+    wire::write_frame(&mut out, |out| {
+        out.put_i32(0);
+        out.put_i64(last_zxid);
+        out.put_i32(10_000);
+        out.put_i64(session as i64);
+        out.put_bytes(password);
+        out.put_bool(false);
+    });
+    out
+}
+
+pub fn parse_frames(bytes: &[u8]) -> Vec<Frame> {
+    let mut rest = bytes;
+    let mut frames = Vec::new();
+    while let Some((body, size)) = wire::take_frame(rest, u32::MAX >> 1).unwrap() {
+        let mut reader = Reader::new(body);
+        frames.push(Frame {
+            xid: reader.i32().unwrap(),
+            zxid: reader.i64().unwrap(),
+            err: reader.i32().unwrap(),
+            body: reader.rest().to_vec(),
+        });
+        rest = &rest[size..];
+    }
+    assert!(rest.is_empty(), "half a frame");
+    frames
+}
+
+impl Client {
+    pub fn new(harness: &mut Harness) -> Client {
+        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
+        Client::handshake(harness, conn)
+    }
+
+    pub fn handshake(harness: &mut Harness, conn: ConnId) -> Client {
+        harness.send_bytes(conn, &connect_frame(0, 0, &[0; 16]));
+        harness.run_until_idle();
+        let (out, is_closing) = harness.take_output(conn);
+        assert!(!is_closing);
+        assert_eq!(out.len(), 4 + 37);
+        let session = u64::from_be_bytes(out[12..20].try_into().unwrap());
+        Client { conn, xid: 0, session, password: out[24..40].try_into().unwrap() }
+    }
+
+    /// Sends without waiting; returns the xid.
+    pub fn send(&mut self, harness: &mut Harness, code: i32, record: &[u8]) -> i32 {
+        self.xid += 1;
+        self.send_with_xid(harness, self.xid, code, record)
+    }
+
+    pub fn send_with_xid(&mut self, harness: &mut Harness, xid: i32, code: i32, record: &[u8]) -> i32 {
+        let mut out = Vec::new();
+        wire::write_frame(&mut out, |out| {
+            out.put_i32(xid);
+            out.put_i32(code);
+            out.extend_from_slice(record);
+        });
+        harness.send_bytes(self.conn, &out);
+        xid
+    }
+
+    pub fn receive(&self, harness: &mut Harness) -> Vec<Frame> {
+        parse_frames(&harness.take_output(self.conn).0)
+    }
+
+    /// Sends a request, runs the harness until it is idle, and returns the only reply.
+    pub fn call(&mut self, harness: &mut Harness, code: i32, record: &[u8]) -> Frame {
+        let xid = self.send(harness, code, record);
+        harness.run_until_idle();
+        let mut frames = self.receive(harness);
+        let reply = frames.pop().expect("a reply");
+        assert_eq!((reply.xid, frames), (xid, vec![]));
+        reply
+    }
+}
+
+pub fn create_record(path: &str) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path.as_bytes());
+    record.put_bytes(b"v");
+    record.extend_from_slice(acl::OPEN);
+    record.put_i32(0);
+    record
+}
+
+pub fn set_record(path: &str) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path.as_bytes());
+    record.put_bytes(b"w");
+    record.put_i32(-1);
+    record
+}
+
+pub fn path_record(path: &str) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path.as_bytes());
+    record
+}
+
+pub fn path_and_int(path: &str, number: i32) -> Vec<u8> {
+    let mut record = path_record(path);
+    record.put_i32(number);
+    record
+}
+
+pub fn read_record(path: &str, watch: bool) -> Vec<u8> {
+    let mut record = path_record(path);
+    record.put_bool(watch);
+    record
+}
+
+pub fn multi_record(parts: &[(i32, Vec<u8>)]) -> Vec<u8> {
+    let mut record = Vec::new();
+    for (code, part) in parts.iter().chain([&(-1, Vec::new())]) {
+        record.put_i32(*code);
+        record.put_bool(*code == -1);
+        record.put_i32(-1);
+        record.extend_from_slice(part);
+    }
+    record
+}
+
+pub fn watch_events(frames: &[Frame]) -> Vec<(i64, i32, String)> {
+    let events = frames.iter().filter(|frame| frame.xid == -1).map(|frame| {
+        let mut reader = Reader::new(&frame.body);
+        let kind = reader.i32().unwrap();
+        assert_eq!(reader.i32(), Ok(3));
+        (frame.zxid, kind, String::from_utf8(reader.bytes().unwrap().unwrap().to_vec()).unwrap())
+    });
+    events.collect()
+}
+
+#[test]
+fn replies_are_always_sent_in_request_order() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    client.send(&mut harness, op::CREATE, &create_record("/a"));
+    client.send(&mut harness, op::GET_DATA, &read_record("/a", false));
+    client.send_with_xid(&mut harness, -2, op::PING, &[]);
+    client.send(&mut harness, op::SET_DATA, &set_record("/a"));
+    client.send(&mut harness, op::GET_DATA, &read_record("/a", false));
+    client.send(&mut harness, op::SYNC, &path_record("/x"));
+    client.send(&mut harness, op::EXISTS, &read_record("/a", false));
+    client.send(&mut harness, op::WHO_AM_I, &[]);
+    assert!(client.receive(&mut harness).is_empty(), "the ping waits behind the write");
+    harness.run_until_idle();
+    let frames = client.receive(&mut harness);
+    assert_eq!(frames.iter().map(|frame| frame.xid).collect::<Vec<_>>(), [1, 2, -2, 3, 4, 5, 6, 7]);
+    assert!(frames.iter().all(|frame| frame.err == 0));
+    assert_eq!(
+        &frames[1].body[..5],
+        b"\0\0\0\x01v",
+        "the read sees the write before it and not the one behind"
+    );
+    assert_eq!(&frames[4].body[..5], b"\0\0\0\x01w");
+    assert_eq!(frames[5].body, path_record("/x"));
+    assert_eq!(Stat::read(&mut Reader::new(&frames[6].body)).unwrap().version, 1);
+    assert!(frames.windows(2).all(|pair| pair[0].zxid <= pair[1].zxid));
+}
+
+/// Regression: a read waited for the outcome of the preceding write, so alternating requests cost one commit each.
+#[test]
+fn reads_between_writes_are_submitted_with_the_writes() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    client.call(&mut harness, op::CREATE, &create_record("/x"));
+    for _ in 0..3 {
+        client.send(&mut harness, op::GET_DATA, &read_record("/x", true));
+        client.send(&mut harness, op::SET_DATA, &set_record("/x"));
+    }
+    assert!(harness.apply(), "all three writes are in the log at once");
+    let frames = client.receive(&mut harness);
+    let xids: Vec<_> = frames.iter().map(|frame| frame.xid).collect();
+    assert_eq!(xids, [2, -1, 3, 4, -1, 5, 6, -1, 7], "each watch is set before the next write fires it");
+    let version = |index: usize| Stat::read(&mut Reader::new(&frames[index].body[5..])).unwrap().version;
+    assert_eq!([version(0), version(3), version(6)], [0, 1, 2]);
+    assert!(!harness.apply() && !harness.serve_reads());
+}
+
+#[test]
+fn an_event_comes_before_the_reply_that_caused_it() {
+    let mut harness = harness();
+    let (mut first, mut second) = (Client::new(&mut harness), Client::new(&mut harness));
+    assert_eq!(first.call(&mut harness, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
+    assert_eq!(first.call(&mut harness, op::GET_CHILDREN, &read_record("/", true)).err, 0);
+    assert_eq!(first.call(&mut harness, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
+    first.send(&mut harness, op::CREATE, &create_record("/w"));
+    harness.run_until_idle();
+    let frames = first.receive(&mut harness);
+    let zxid = frames[2].zxid;
+    assert_eq!(watch_events(&frames), [(zxid, 1, "/w".into()), (zxid, 4, "/".into())]);
+    assert_eq!(frames[2].err, 0);
+    assert!(second.call(&mut harness, op::SET_DATA, &set_record("/w")).err == 0);
+    assert!(first.receive(&mut harness).is_empty(), "once is once");
+    first.call(&mut harness, op::GET_DATA, &read_record("/w", true));
+    first.call(&mut harness, op::GET_CHILDREN2, &read_record("/w", true));
+    second.send(&mut harness, op::DELETE, &path_and_int("/w", -1));
+    harness.run_until_idle();
+    let kinds: Vec<_> =
+        watch_events(&first.receive(&mut harness)).into_iter().map(|event| (event.1, event.2)).collect();
+    assert_eq!(kinds, [(2, "/w".to_string())], "a deletion causes one event");
+}
+
+#[test]
+fn persistent_watches_stay_until_removed() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    assert_eq!(client.call(&mut harness, op::ADD_WATCH, &path_and_int("/r", 1)).body, [0; 4]);
+    assert_eq!(client.call(&mut harness, op::ADD_WATCH, &path_and_int("/p", 0)).err, 0);
+    assert_eq!(client.call(&mut harness, op::ADD_WATCH, &path_and_int("/p", 2)).err, code::MARSHALLING_ERROR);
+    for path in ["/r", "/r/x", "/p", "/p/x"] {
+        client.send(&mut harness, op::CREATE, &create_record(path));
+    }
+    harness.run_until_idle();
+    let kinds: Vec<_> =
+        watch_events(&client.receive(&mut harness)).into_iter().map(|event| (event.1, event.2)).collect();
+    let expected = [(1, "/r"), (1, "/r/x"), (1, "/p"), (4, "/p")];
+    assert_eq!(kinds, expected.map(|(kind, path)| (kind, path.to_string())));
+    assert_eq!(client.call(&mut harness, op::CHECK_WATCHES, &path_and_int("/p", 1)).err, code::NO_WATCHER);
+    assert_eq!(client.call(&mut harness, op::CHECK_WATCHES, &path_and_int("/p", 4)).err, 0);
+    assert_eq!(client.call(&mut harness, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, 0);
+    assert_eq!(client.call(&mut harness, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, code::NO_WATCHER);
+    assert_eq!(client.call(&mut harness, op::REMOVE_WATCHES, &path_and_int("/r", 5)).err, 0);
+    assert_eq!(client.call(&mut harness, op::SET_DATA, &set_record("/r/x")).err, 0);
+}
+
+#[test]
+fn events_require_read_permission() {
+    let mut harness = harness();
+    let (mut first, mut second) = (Client::new(&mut harness), Client::new(&mut harness));
+    let mut auth = Vec::new();
+    auth.put_i32(0);
+    auth.put_bytes(b"digest");
+    auth.put_bytes(b"u:p");
+    first.send_with_xid(&mut harness, -4, op::AUTH, &auth);
+    assert_eq!(first.receive(&mut harness), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
+    for client in [&mut first, &mut second] {
+        client.call(&mut harness, op::EXISTS, &read_record("/mine", true));
+    }
+    let mut record = path_record("/mine");
+    record.put_nullable(None);
+    record.put_i32(1);
+    record.put_i32(31);
+    record.put_bytes(b"auth");
+    record.put_bytes(b"");
+    record.put_i32(0);
+    first.send(&mut harness, op::CREATE, &record);
+    harness.run_until_idle();
+    assert_eq!(watch_events(&first.receive(&mut harness)).len(), 1);
+    assert!(second.receive(&mut harness).is_empty());
+    assert_eq!(second.call(&mut harness, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
+    let identities = first.call(&mut harness, op::WHO_AM_I, &[]).body;
+    assert!(identities.ends_with(b"digest\0\0\0\x01u"));
+}
+
+#[test]
+fn resuming_a_session_with_its_password_closes_the_old_connection() {
+    let mut harness = harness();
+    let mut old_client = Client::new(&mut harness);
+    old_client.call(&mut harness, op::CREATE, &create_record("/a"));
+    let reattach = |harness: &mut Harness, session, password: [u8; 16], last_zxid| {
+        let conn = harness.connect("10.0.0.8:1".parse().unwrap());
+        harness.send_bytes(conn, &connect_frame(last_zxid, session, &password));
+        harness.run_until_idle();
+        (conn, harness.take_output(conn))
+    };
+    let expired_response = {
+        let mut out = Vec::new();
+        wire::write_connect_response(&mut out, 0, 0, &[0; 16], true);
+        out
+    };
+    let (_, output) = reattach(&mut harness, old_client.session, [1; 16], 0);
+    assert_eq!(output, (expired_response.clone(), true), "a wrong password");
+    let unknown_session = old_client.session + 99;
+    let (_, output) = reattach(&mut harness, unknown_session, wire::password(unknown_session), 0);
+    assert_eq!(output, (expired_response, true), "an unknown session");
+    let (_, output) = reattach(&mut harness, old_client.session, wire::password(old_client.session), 1 << 40);
+    assert_eq!(output, (vec![], true), "a client ahead of us hears nothing");
+    let (conn, (out, is_closing)) =
+        reattach(&mut harness, old_client.session, wire::password(old_client.session), 2);
+    assert_eq!((out.len(), is_closing), (41, false));
+    assert!(harness.take_output(old_client.conn).1, "the old connection ends");
+    harness.disconnect(old_client.conn);
+    let mut new_client = Client { conn, xid: 0, ..old_client };
+    assert_eq!(new_client.call(&mut harness, op::SET_DATA, &set_record("/a")).err, 0);
+
+    // The session moves to an edge of another node.
+    let mut payload = new_client.session.to_be_bytes().to_vec();
+    payload.extend_from_slice(&5000i32.to_be_bytes());
+    let origin = Origin::new(NodeId(2), 0, BootCount(1));
+    let envelope =
+        Envelope { realm: 2, kind: kind::ATTACH_SESSION, origin, sequence: 1, ..Envelope::default() };
+    harness.apply_command(&Command { envelope, payload: &payload });
+    assert!(harness.take_output(new_client.conn).1);
+}
+
+#[test]
+fn installing_a_snapshot_closes_all_connections() {
+    let mut harness = harness();
+    let (first, second) = (Client::new(&mut harness), Client::new(&mut harness));
+    harness.notify_snapshot();
+    assert!(
+        harness.take_output(first.conn).1 && harness.take_output(second.conn).1,
+        "their watches may have missed events"
+    );
+}
+
+#[test]
+fn connections_per_address_are_counted_across_edges() {
+    let stats = Arc::new(ServerStats::new(2));
+    let config = Config { per_address_max: 2, allowed_words: vec!["*".into()], ..Config::default() };
+    let mut edges = [0, 1].map(|edge_id| Harness::with_shared_stats(config.clone(), stats.clone(), edge_id));
+    let connect = |harness: &mut Harness, from: &str| {
+        let conn = harness.connect(from.parse().unwrap());
+        (conn, harness.take_output(conn).1)
+    };
+    assert!(!connect(&mut edges[0], "10.0.0.7:1").1);
+    let (second, is_rejected) = connect(&mut edges[1], "10.0.0.7:2");
+    assert!(!is_rejected && !connect(&mut edges[0], "10.0.0.8:3").1);
+    let (third, is_rejected) = connect(&mut edges[0], "10.0.0.7:3");
+    assert!(is_rejected, "the third from there");
+    edges[0].disconnect(third);
+    edges[1].disconnect(second);
+    assert!(!connect(&mut edges[1], "10.0.0.7:4").1, "two have gone");
+
+    // `cons` lists the connections of all edges.
+    let (cons_conn, _) = connect(&mut edges[0], "10.0.0.9:5");
+    edges[0].send_bytes(cons_conn, b"cons");
+    let listing = String::from_utf8(edges[0].take_output(cons_conn).0).unwrap();
+    for from in ["10.0.0.7:1", "10.0.0.7:4", "10.0.0.8:3", "10.0.0.9:5"] {
+        let received = u8::from(from.starts_with("10.0.0.9"));
+        let line = format!(" /{from}[0](queued=0,recved={received},sent=0)\n");
+        assert!(listing.contains(&line), "{listing}");
+    }
+}
+
+#[test]
+fn a_connection_is_listed_with_its_statistics() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    client.call(&mut harness, op::GET_CHILDREN, &read_record("/", false));
+    let conn = harness.connect("10.0.0.9:5".parse().unwrap());
+    harness.send_bytes(conn, b"cons");
+    let listing = String::from_utf8(harness.take_output(conn).0).unwrap();
+    let line = format!(
+        " /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
+        client.session
+    );
+    assert!(listing.starts_with(&line), "{listing}\n{line}");
+}
+
+#[test]
+fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
+    let mut harness = harness();
+    let (mut first, second) = (Client::new(&mut harness), Client::new(&mut harness));
+    first.send(&mut harness, op::CLOSE_SESSION, &[]);
+    first.send(&mut harness, op::CREATE, &create_record("/late"));
+    harness.run_until_idle();
+    let (out, is_closing) = harness.take_output(first.conn);
+    let frames = parse_frames(&out);
+    assert_eq!((frames.len(), frames[0].err, is_closing), (1, 0, true));
+    harness.set_now(Nanos::from_millis(20_000));
+    let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
+    harness.apply_command(&Command { envelope, payload: &second.session.to_be_bytes() });
+    assert_eq!(harness.take_output(second.conn), (vec![], true));
+}
+
+/// Regression: if a session expired while a read and its close request were pending, the read reported the session's ephemeral
+/// znode as missing.
+#[test]
+fn a_read_before_a_close_request_is_answered_first_or_never() {
+    for expires in [false, true] {
+        let mut harness = harness();
+        let mut client = Client::new(&mut harness);
+        let mut ephemeral = create_record("/own");
+        ephemeral.truncate(ephemeral.len() - 4);
+        ephemeral.put_i32(1);
+        client.call(&mut harness, op::CREATE, &ephemeral);
+        client.send(&mut harness, op::EXISTS, &read_record("/own", false));
+        client.send(&mut harness, op::CLOSE_SESSION, &[]);
+        if expires {
+            harness.set_now(Nanos::from_millis(20_000));
+            let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
+            harness.apply_command(&Command { envelope, payload: &client.session.to_be_bytes() });
+        }
+        harness.run_until_idle();
+        let (out, is_closing) = harness.take_output(client.conn);
+        let frames: Vec<(i32, i32)> = parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
+        let expected = if expires { vec![] } else { vec![(2, code::OK), (3, code::OK)] };
+        assert_eq!((frames, is_closing), (expected, true));
+    }
+}
+
+/// Regression: the pending requests of a closed connection were counted as outstanding forever.
+#[test]
+fn requests_of_a_closed_connection_are_no_longer_outstanding() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    for _ in 0..3 {
+        client.send(&mut harness, op::CREATE, &create_record("/left"));
+    }
+    let outstanding = |harness: &Harness| harness.door.edge_stats().outstanding.get();
+    assert_eq!(outstanding(&harness), 3);
+    harness.disconnect(client.conn);
+    assert_eq!(outstanding(&harness), 0);
+}
+
+#[test]
+fn restored_watches_report_missed_changes() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    client.call(&mut harness, op::CREATE, &create_record("/old"));
+    let last_zxid = client.call(&mut harness, op::CREATE, &create_record("/same")).zxid;
+    client.call(&mut harness, op::SET_DATA, &set_record("/old"));
+    let mut record = Vec::new();
+    record.put_i64(last_zxid);
+    for paths in [&["/old", "/same"][..], &["/not"], &[], &["/keep"], &[]] {
+        record.put_i32(paths.len() as i32);
+        paths.iter().for_each(|path| record.put_bytes(path.as_bytes()));
+    }
+    client.send_with_xid(&mut harness, -8, op::SET_WATCHES2, &record);
+    harness.run_until_idle();
+    let frames = client.receive(&mut harness);
+    assert_eq!(watch_events(&frames), [(-1, 3, "/old".into())]);
+    assert_eq!((frames[1].xid, frames[1].err, frames[1].body.len()), (-8, 0, 0));
+    client.send(&mut harness, op::SET_DATA, &set_record("/same"));
+    client.send(&mut harness, op::CREATE, &create_record("/not"));
+    client.send(&mut harness, op::CREATE, &create_record("/keep"));
+    client.send(&mut harness, op::CREATE, &create_record("/keep/x"));
+    harness.run_until_idle();
+    let kinds: Vec<_> =
+        watch_events(&client.receive(&mut harness)).into_iter().map(|event| (event.1, event.2)).collect();
+    assert_eq!(
+        kinds,
+        [(3, "/same"), (1, "/not"), (1, "/keep"), (4, "/keep")].map(|(kind, path)| (kind, path.to_string()))
+    );
+}
+
+#[test]
+fn bad_input_gets_the_expected_response() {
+    let call = |code: i32, record: &[u8]| {
+        let mut harness = harness();
+        let mut client = Client::new(&mut harness);
+        client.send(&mut harness, code, record);
+        harness.run_until_idle();
+        let (out, is_closing) = harness.take_output(client.conn);
+        (parse_frames(&out).first().map(|frame| frame.err), is_closing)
+    };
+    for code in [op::CHECK, op::DELETE_CONTAINER, 0, 999, -10] {
+        assert_eq!(call(code, &path_and_int("/a", 0)), (Some(code::UNIMPLEMENTED), true), "operation {code}");
+    }
+    assert_eq!(
+        call(op::CREATE, &path_record("/a")),
+        (Some(code::MARSHALLING_ERROR), false),
+        "a short record"
+    );
+    assert_eq!(call(op::GET_DATA, &[0xff, 0xff, 0xff, 0xf0]), (None, true), "a negative length");
+    assert_eq!(call(op::GET_DATA, &[0x7f, 0, 0, 0]), (None, true), "a length beyond the frame");
+    assert_eq!(call(op::MULTI, &[0, 0, 0, 14, 0]), (Some(code::MARSHALLING_ERROR), false), "half a header");
+    let mut trailing = read_record("/", false);
+    trailing.extend_from_slice(b"more");
+    assert_eq!(call(op::GET_DATA, &trailing), (Some(0), false), "trailing bytes are ignored");
+    let mut huge_record = Vec::new();
+    huge_record.put_i64(0);
+    huge_record.put_i32(i32::MAX);
+    assert_eq!(call(op::SET_WATCHES, &huge_record), (None, true), "a vector longer than the frame");
+    assert_eq!(call(op::SASL, &(-1i32).to_be_bytes()), (Some(0), false));
+    let mut auth = Vec::new();
+    auth.put_i32(0);
+    auth.put_bytes(b"nosuch");
+    auth.put_bytes(b"");
+    assert_eq!(call(op::AUTH, &auth), (Some(code::AUTH_FAILED), true));
+}
+
+#[test]
+fn a_connection_must_begin_with_a_handshake_or_a_four_letter_word() {
+    for bytes in [&b"\xff\xff\xff\xff"[..], b"\0\x20\0\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x04\0\0\0\0"] {
+        let mut harness = harness();
+        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
+        harness.send_bytes(conn, bytes);
+        harness.run_until_idle();
+        assert_eq!(harness.take_output(conn), (vec![], true), "{bytes:?}");
+    }
+}
+
+#[test]
+fn four_letter_words_are_answered_if_allowed() {
+    let run_word = |words: &str, word: &str, is_serving: bool| {
+        let mut harness = Harness::new(Config { allowed_words: vec![words.into()], ..Config::default() });
+        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
+        harness.set_serving(is_serving);
+        if !is_serving {
+            harness.disconnect(conn);
+        }
+        let conn = harness.connect("10.0.0.7:999".parse().unwrap());
+        harness.send_bytes(conn, word.as_bytes());
+        harness.run_until_idle();
+        let (out, is_closing) = harness.take_output(conn);
+        assert!(is_closing, "{word} ends the connection");
+        String::from_utf8(out).unwrap()
+    };
+    assert_eq!(run_word("*", "ruok", false), "imok");
+    assert_eq!(run_word("srvr", "ruok", true), "ruok is not executed because it is not in the whitelist.\n");
+    assert_eq!(run_word("*", "srvr", false), "This ZooKeeper instance is not currently serving requests\n");
+    let srvr = run_word("srvr", "srvr", true);
+    assert!(srvr.starts_with("Zookeeper version: 3.9.5-"), "{srvr}");
+    assert!(srvr.contains("\nZxid: 0x0\nMode: standalone\nNode count: 5\n"), "{srvr}");
+    let mntr = run_word("*", "mntr", true);
+    assert!(mntr.contains("zk_znode_count\t5\n") && mntr.contains("zk_server_state\tstandalone\n"), "{mntr}");
+    assert!(run_word("*", "envi", true).contains("zookeeper.version=3.9.5"));
+    assert_eq!(run_word("*", "wchs", true), "0 connections watching 0 paths\nTotal watches:0\n");
+}
+
+#[test]
+fn silent_clients_are_disconnected() {
+    let mut harness = harness();
+    let client = Client::new(&mut harness);
+    harness.set_now(Nanos::from_millis(9_999));
+    harness.fire_alarm(client.conn);
+    assert!(!harness.take_output(client.conn).1);
+    harness.set_now(Nanos::from_millis(10_000));
+    harness.fire_alarm(client.conn);
+    assert!(harness.take_output(client.conn).1);
+}
+
+#[test]
+fn a_connection_outlasts_a_short_election_but_not_a_long_one() {
+    let mut harness = harness();
+    let mut client = Client::new(&mut harness);
+    let output_at = |harness: &mut Harness, conn, millis| {
+        harness.set_now(Nanos::from_millis(millis));
+        harness.fire_alarm(conn);
+        harness.take_output(conn)
+    };
+    harness.set_serving(false);
+    client.send_with_xid(&mut harness, -2, op::PING, &[]);
+    assert_eq!(output_at(&mut harness, client.conn, 999), (vec![], false), "no ping is answered as alive");
+    harness.set_serving(true);
+    harness.send_bytes(client.conn, &[]); // Redeliver the buffered input, as the edge stage does.
+    let (pong, is_closed) = output_at(&mut harness, client.conn, 2000);
+    assert_eq!((pong.len(), is_closed), (20, false));
+    harness.set_serving(false);
+    assert_eq!(output_at(&mut harness, client.conn, 2999), (vec![], false));
+    assert_eq!(output_at(&mut harness, client.conn, 3000), (vec![], true));
+}

@@ -1,0 +1,90 @@
+//! Writes denied requests to the audit log.
+
+use quorate_base::{ANYBODY, Nanos};
+use quorate_observe::AuditEvent;
+use quorate_realms::tree::acl::{AuthIds, Scheme, split_denied_path};
+use quorate_realms::tree::ops::{code, op};
+
+use super::Zk;
+use super::session::Session;
+
+impl Zk {
+    /// Logs a denial. `kind` is the operation or login method, and `target` is its target.
+    pub(super) fn log_denial(
+        &mut self,
+        session: &Session,
+        now: Nanos,
+        kind: &'static str,
+        target: &[u8],
+        reason: &str,
+    ) {
+        let remote_addr = session.stats().remote_addr;
+        let subject =
+            session.ids().iter().find(|(scheme, _)| *scheme == Scheme::X509).map_or(&b""[..], |(_, id)| id);
+        self.audit.log_denial(now, (kind, subject), remote_addr, || {
+            with_audit_event(session, kind, target, |event| event.denial_line(reason))
+        });
+    }
+
+    /// Logs the denial in a reply, if any. Returns the reply without the denied-path trailer that the realm appended.
+    pub(super) fn audit_reply<'a>(
+        &mut self,
+        session: &Session,
+        now: Nanos,
+        opcode: i32,
+        reply: &'a [u8],
+    ) -> &'a [u8] {
+        let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
+        match (err, opcode) {
+            (code::NO_AUTH, _) | (code::OK, op::MULTI | op::MULTI_READ) => {}
+            (code::RECONFIG_DISABLED, _) => {
+                self.log_denial(
+                    session,
+                    now,
+                    op::name(opcode),
+                    b"",
+                    "zk-reconfig is off; change members with `quorate member`",
+                );
+                return reply;
+            }
+            _ => return reply,
+        }
+        let (reply, path) = split_denied_path(reply);
+        if let Some(path) = path {
+            self.log_denial(session, now, op::name(opcode), path, "denied by the ACL");
+        }
+        reply
+    }
+}
+
+/// Calls `f` with the audit record of an action. The record has user names, but no passwords or hashes.
+pub(super) fn with_audit_event<R>(
+    session: &Session,
+    kind: &str,
+    target: &[u8],
+    f: impl FnOnce(&AuditEvent<'_>) -> R,
+) -> R {
+    let target = String::from_utf8_lossy(target);
+    let action = format!("{kind} {target}");
+    let principal = principal_names(session.ids());
+    f(&AuditEvent {
+        door: "zk",
+        user: &principal,
+        from: session.stats().remote_addr,
+        action: action.trim_end(),
+    })
+}
+
+fn principal_names(ids: AuthIds<'_>) -> String {
+    let mut names = Vec::new();
+    for (scheme, id) in ids.iter() {
+        let user = id.split(|&b| b == b':').next().unwrap_or_default();
+        match scheme {
+            Scheme::Ip => {}
+            Scheme::X509 => names.push(String::from_utf8_lossy(id).into_owned()),
+            Scheme::Super => names.push("super".into()),
+            Scheme::Digest | Scheme::Sasl => names.push(format!("user:{}", String::from_utf8_lossy(user))),
+        }
+    }
+    if names.is_empty() { ANYBODY.into() } else { names.join(" ") }
+}

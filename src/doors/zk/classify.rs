@@ -1,0 +1,185 @@
+//! Validates request records, and decides which requests can be pending together.
+
+use quorate_realms::tree::acl::{self, AuthIds};
+use quorate_realms::tree::jute::{DecodeError, Reader};
+use quorate_realms::tree::keeper::{ListRequest, scans_subtree};
+use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, WatchedPath, op};
+
+/// A request's class determines which other requests can be issued along with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestClass {
+    Write,
+    /// A read served from this node's state.
+    Read,
+    /// A read served after a quorum check. This covers `sync` and the reads that follow it.
+    Quorum,
+    /// A membership change, which runs alone.
+    Reconfig,
+}
+
+impl RequestClass {
+    /// Whether a request of class `other` can be issued when the first in-flight request has this class.
+    pub fn can_overlap(self, other: RequestClass) -> bool {
+        match (self, other) {
+            (RequestClass::Reconfig, _) | (_, RequestClass::Reconfig) => false,
+            (RequestClass::Quorum, other) => other != RequestClass::Write,
+            (_, other) => other != RequestClass::Quorum,
+        }
+    }
+}
+
+/// The read's path, if its watch flag is set.
+pub fn watched_path(record: &[u8]) -> Option<Box<[u8]>> {
+    let read = WatchedPath::read(&mut Reader::new(record)).ok()?;
+    if read.watch { read.path.map(Into::into) } else { None }
+}
+
+/// How the door handles a request.
+pub enum RequestKind {
+    /// A write or read of the realm.
+    Realm,
+    /// A write that scans a subtree.
+    Scan,
+    /// An operation on the watch tables. It runs after all earlier requests and before all later ones.
+    WatchOp,
+    Ping,
+    Auth,
+    WhoAmI,
+    Sasl,
+    Unknown,
+    /// The request has an ACL that is too long to check on every access.
+    AclTooLong,
+    /// A `multiRead` that requests more watches than one turn can set.
+    TooManyWatches,
+}
+
+pub fn is_watch_op(opcode: i32) -> bool {
+    matches!(opcode, op::ADD_WATCH | op::REMOVE_WATCHES | op::CHECK_WATCHES)
+}
+
+/// Whether the response can grow with the number of znodes.
+pub fn is_list(opcode: i32) -> bool {
+    matches!(
+        opcode,
+        op::GET_CHILDREN
+            | op::GET_CHILDREN2
+            | op::GET_ALL_CHILDREN_NUMBER
+            | op::GET_EPHEMERALS
+            | op::MULTI_READ
+            | op::FILTERED_LIST
+            | op::LIST_WITH_DATA
+            | op::LIST_RECURSIVE
+    )
+}
+
+pub fn class_of(opcode: i32) -> RequestClass {
+    match opcode {
+        op::SYNC => RequestClass::Quorum,
+        op::EXISTS
+        | op::GET_DATA
+        | op::GET_ACL
+        | op::GET_CHILDREN
+        | op::GET_CHILDREN2
+        | op::MULTI_READ
+        | op::SET_WATCHES
+        | op::SET_WATCHES2
+        | op::GET_EPHEMERALS
+        | op::GET_ALL_CHILDREN_NUMBER
+        | op::FILTERED_LIST
+        | op::LIST_WITH_DATA
+        | op::LIST_RECURSIVE => RequestClass::Read,
+        _ => RequestClass::Write,
+    }
+}
+
+/// Whether a change has an ACL that is too long for a client with these ids.
+fn has_oversized_acl(change: &Change<'_>, ids: AuthIds<'_>) -> bool {
+    let acl = match change {
+        Change::Create(create) => create.acl,
+        Change::SetAcl(set) => set.acl,
+        _ => None,
+    };
+    acl.is_some_and(|acl| !acl::is_within_limit(acl, ids))
+}
+
+/// Validates a request's record against its opcode, and classifies the request.
+pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestKind, DecodeError> {
+    let mut reader = Reader::new(record);
+    match opcode {
+        op::PING => return Ok(RequestKind::Ping),
+        op::AUTH => return Ok(RequestKind::Auth),
+        op::SASL => return Ok(RequestKind::Sasl),
+        op::WHO_AM_I => return Ok(RequestKind::WhoAmI),
+        op::ADD_WATCH | op::REMOVE_WATCHES | op::CHECK_WATCHES => {
+            reader.bytes()?;
+            reader.i32()?;
+            return Ok(RequestKind::WatchOp);
+        }
+        op::CLOSE_SESSION => {}
+        op::CREATE
+        | op::CREATE2
+        | op::CREATE_CONTAINER
+        | op::CREATE_TTL
+        | op::DELETE
+        | op::SET_DATA
+        | op::SET_ACL
+        | op::CHECK_NOT_EXISTS..=op::TRY_REMOVE => match Change::read(opcode, &mut reader)? {
+            Some(change) if has_oversized_acl(&change, ids) => return Ok(RequestKind::AclTooLong),
+            Some(change) if scans_subtree(&change) => return Ok(RequestKind::Scan),
+            _ => {}
+        },
+        op::RECONFIG => {
+            for _ in 0..3 {
+                reader.bytes()?;
+            }
+            reader.i64()?;
+        }
+        op::MULTI => {
+            let (mut has_reads, mut is_acl_too_long, mut has_scan) = (false, false, false);
+            for part in MultiOps::new(record) {
+                match part? {
+                    MultiOp::Change(change) => {
+                        is_acl_too_long |= has_oversized_acl(&change, ids);
+                        has_scan |= scans_subtree(&change);
+                    }
+                    _ => has_reads = true,
+                }
+            }
+            if has_reads {
+                return Err(DecodeError::BadMultiOp(op::GET_DATA));
+            }
+            if is_acl_too_long {
+                return Ok(RequestKind::AclTooLong);
+            }
+            if has_scan {
+                return Ok(RequestKind::Scan);
+            }
+        }
+        op::MULTI_READ => {
+            if !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
+                return Err(DecodeError::BadMultiOp(op::CREATE));
+            }
+            if super::keeper::has_too_many_watches(record) {
+                return Ok(RequestKind::TooManyWatches);
+            }
+        }
+        op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
+            ListRequest::read(opcode, &mut reader)?;
+        }
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            WatchedPath::read(&mut reader)?;
+        }
+        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {
+            reader.bytes()?;
+        }
+        op::SET_WATCHES | op::SET_WATCHES2 => {
+            reader.i64()?;
+            for _ in 0..if opcode == op::SET_WATCHES2 { 5 } else { 3 } {
+                reader.string_vector()?;
+            }
+        }
+        // This includes `check` outside a multi, and `deleteContainer`, which clients may not send.
+        _ => return Ok(RequestKind::Unknown),
+    }
+    Ok(RequestKind::Realm)
+}

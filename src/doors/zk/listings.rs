@@ -1,0 +1,80 @@
+//! Lists for the admin pages that are too long to keep up to date. The thread that owns the data builds them on request.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Each session's id with a list of znode paths.
+pub type SessionPaths = Vec<(u64, Vec<String>)>;
+
+/// The sessions with their expiry times, in milliseconds of cluster time, and their ephemeral znodes.
+#[derive(Debug, Default)]
+pub struct Dump {
+    pub expiries: Vec<(u64, u64)>,
+    pub ephemerals: SessionPaths,
+}
+
+/// Passes one list from the thread that builds it to the admin page, with the id of the request that it fulfils.
+#[derive(Debug, Default)]
+pub struct Slot<T> {
+    completed_request: AtomicU64,
+    list: Mutex<Option<T>>,
+}
+
+impl<T> Slot<T> {
+    /// Builds the list if there is a new request. Otherwise the check costs two atomic loads.
+    pub fn fill(&self, request_id: u64, build: impl FnOnce() -> T) {
+        if self.completed_request.load(Ordering::Relaxed) != request_id {
+            *self.list.lock().expect("the lock is not poisoned") = Some(build());
+            self.completed_request.store(request_id, Ordering::Release);
+        }
+    }
+
+    fn is_ready(&self, request_id: u64) -> bool {
+        self.completed_request.load(Ordering::Acquire) >= request_id
+    }
+
+    fn take(&self) -> Option<T> {
+        self.list.lock().expect("the lock is not poisoned").take()
+    }
+}
+
+/// All on-demand lists of a node.
+#[derive(Debug, Default)]
+pub struct Listings {
+    last_request: AtomicU64,
+    pub dump: Slot<Dump>,
+    /// Each edge's data watches. Child watches are omitted, as in ZooKeeper.
+    pub watches: Vec<Slot<SessionPaths>>,
+}
+
+impl Listings {
+    pub fn new(edge_count: usize) -> Listings {
+        Listings { watches: (0..edge_count).map(|_| Slot::default()).collect(), ..Listings::default() }
+    }
+
+    /// Requests all lists and returns the request id.
+    pub fn request(&self) -> u64 {
+        self.last_request.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub fn last_request(&self) -> u64 {
+        self.last_request.load(Ordering::Relaxed)
+    }
+
+    /// Whether all lists for this request are ready.
+    pub fn are_ready(&self, request_id: u64) -> bool {
+        self.dump.is_ready(request_id) && self.watches.iter().all(|slot| slot.is_ready(request_id))
+    }
+
+    /// Takes the dump. Each list can be taken only once.
+    pub fn take_dump(&self) -> Option<Dump> {
+        self.dump.take()
+    }
+
+    pub fn take_watches(&self) -> Option<SessionPaths> {
+        let lists: Vec<Option<SessionPaths>> = self.watches.iter().map(Slot::take).collect();
+        let mut merged: SessionPaths = lists.into_iter().collect::<Option<Vec<_>>>()?.concat();
+        merged.sort_unstable();
+        Some(merged)
+    }
+}

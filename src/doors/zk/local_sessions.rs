@@ -1,0 +1,205 @@
+//! Local sessions exist on one server only. They are not written to the log unless they create an ephemeral znode.
+//!
+//! The client of a local session can reconnect to the same server, but not to another one.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_base::{Nanos, NodeId};
+use quorate_door::{Consistency, Cx, WriteHeader};
+use quorate_realms::tree::SASL_LEVEL;
+use quorate_realms::tree::jute::Reader;
+use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, kind, op};
+use quorate_realms::tree::read::{Query, internal_op};
+use quorate_state::RealmId;
+
+use super::Zk;
+use super::session::Session;
+
+/// Where a session is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The session is in the replicated state.
+    Global,
+    /// The session's upgrade from local to global is pending.
+    Upgrading,
+    Local,
+}
+
+/// Which sessions are local.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LocalSessionMode {
+    /// All sessions are replicated.
+    #[default]
+    Off,
+    /// All sessions are local and cannot create ephemeral znodes.
+    On,
+    /// Sessions are local until they create an ephemeral znode.
+    Upgrade,
+}
+
+/// The token of the write that upgrades a session. Its outcome is not sent to the client.
+pub const UPGRADE_TOKEN: u64 = 1;
+
+/// The bits of a session id below the byte that holds the node id.
+const COUNTER_MASK: u64 = (1 << 56) - 1;
+
+/// All local sessions of a node.
+#[derive(Debug, Default)]
+pub struct LocalSessions {
+    next_id: AtomicU64,
+    table: Mutex<SessionTable>,
+}
+
+#[derive(Debug, Default)]
+struct SessionTable {
+    sessions: BTreeMap<u64, LocalSession>,
+    /// Expired sessions are removed when the table reaches this size.
+    sweep_threshold: usize,
+}
+
+#[derive(Debug)]
+struct LocalSession {
+    /// The number of attached connections. It is 2 if the client reconnects before the server notices the disconnect.
+    connections: u32,
+    /// When the session expires if it has no connection.
+    expires_at: Nanos,
+    has_secret: bool,
+}
+
+impl LocalSessions {
+    /// Sets the first id, which should differ in each boot.
+    pub fn seed_ids(&self, random: u64) {
+        self.next_id.store(random, Ordering::Relaxed);
+    }
+
+    pub fn len(&self) -> usize {
+        self.table().sessions.len()
+    }
+
+    fn table(&self) -> std::sync::MutexGuard<'_, SessionTable> {
+        self.table.lock().expect("the lock is not poisoned")
+    }
+
+    pub fn open(&self, node: NodeId, now: Nanos, has_secret: bool) -> u64 {
+        let id = u64::from(node.0) << 56 | self.next_id.fetch_add(1, Ordering::Relaxed) & COUNTER_MASK;
+        let mut table = self.table();
+        if table.sessions.len() >= table.sweep_threshold {
+            table.sessions.retain(|_, session| session.connections > 0 || now < session.expires_at);
+            table.sweep_threshold = 2 * table.sessions.len() + 64;
+        }
+        table.sessions.insert(id, LocalSession { connections: 1, expires_at: Nanos(0), has_secret });
+        id
+    }
+
+    /// Attaches a new connection. Returns false if the session is unknown or expired, or has the other kind of password.
+    pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
+        let mut table = self.table();
+        let session =
+            table.sessions.get_mut(&id).filter(|session| session.connections > 0 || now < session.expires_at);
+        session
+            .filter(|session| session.has_secret == has_secret)
+            .map(|session| session.connections += 1)
+            .is_some()
+    }
+
+    /// Detaches a closed connection.
+    pub fn detach(&self, id: u64, expires_at: Nanos) {
+        if let Some(session) = self.table().sessions.get_mut(&id) {
+            (session.connections, session.expires_at) = (session.connections.saturating_sub(1), expires_at);
+        }
+    }
+
+    pub fn close(&self, id: u64) {
+        self.table().sessions.remove(&id);
+    }
+}
+
+/// Whether a request creates an ephemeral znode.
+fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
+    let is_ephemeral_create = |change: &Change<'_>| {
+        let is_plain_create = |op| matches!(op, op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS);
+        matches!(change, Change::Create(create) if is_plain_create(create.op) && matches!(create.flags, 1 | 3))
+    };
+    match opcode {
+        op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS => {
+            matches!(Change::read(opcode, &mut Reader::new(record)), Ok(Some(change)) if is_ephemeral_create(&change))
+        }
+        op::MULTI => MultiOps::new(record)
+            .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral_create(&change))),
+        _ => false,
+    }
+}
+
+impl Session {
+    /// Opens or resumes a local session, and reads this node's zxid to complete the handshake. Returns false if `requested_id` is not a
+    /// local session of this node.
+    pub(super) fn open_local(&mut self, door: &mut Zk, cx: &mut Cx<'_>, requested_id: u64) -> bool {
+        let registry = &door.stats.local_sessions;
+        self.id = match requested_id {
+            0 => registry.open(door.origin.node(), cx.now, self.has_secret),
+            id if registry.attach(id, cx.now, self.has_secret) => id,
+            _ => return false,
+        };
+        self.scope = Scope::Local;
+        let query = Query { session: 0, ids: self.ids.bytes(), opcode: internal_op::STATS, record: &[] };
+        cx.read(RealmId::Tree, Consistency::Local, 0, |out| query.write(out));
+        true
+    }
+
+    /// Upgrades a local session before a request that creates an ephemeral znode.
+    pub(super) fn upgrade_if_needed(&mut self, door: &Zk, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) {
+        if door.config.local_sessions != LocalSessionMode::Upgrade || !creates_ephemeral(opcode, record) {
+            return;
+        }
+        let write = WriteHeader {
+            realm: RealmId::Tree,
+            kind: kind::UPGRADE_SESSION,
+            feature: SASL_LEVEL,
+            principal: 0,
+            session: self.id,
+            request: 0,
+        };
+        self.scope = Scope::Upgrading;
+        door.stats.local_sessions.close(self.id);
+        cx.write(&write, UPGRADE_TOKEN, |out| self.write_session_params(out));
+    }
+
+    /// The session id for command envelopes. It is 0 for a local session, which the realm does not know.
+    pub(super) fn replicated_id(&self) -> u64 {
+        if self.scope == Scope::Local { 0 } else { self.id }
+    }
+
+    /// Starts the timeout of a local session whose connection has closed.
+    pub(super) fn detach_local(&self, door: &Zk) {
+        if self.scope == Scope::Local {
+            door.stats
+                .local_sessions
+                .detach(self.id, self.last_received_at.plus(super::idle_timeout(self.timeout_ms)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disconnected_session_lasts_until_its_timeout() {
+        let registry = LocalSessions::default();
+        registry.seed_ids(u64::MAX);
+        let [first, second] = [(); 2].map(|()| registry.open(NodeId(3), Nanos(0), true));
+        assert!(first != second && first >> 56 == 3 && second >> 56 == 3);
+        assert!(registry.attach(first, Nanos(5), true), "the server has not noticed the disconnect");
+        registry.detach(first, Nanos(10));
+        registry.detach(first, Nanos(20));
+        assert!(registry.attach(first, Nanos(19), true));
+        registry.detach(first, Nanos(30));
+        assert!(!registry.attach(first, Nanos(30), true) && !registry.attach(77, Nanos(0), true));
+        registry.close(second);
+        (0..64).for_each(|_| _ = registry.open(NodeId(3), Nanos(99), true));
+        assert_eq!(registry.len(), 64, "expired sessions are removed");
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads that take more than one turn. They run on a read view of the tree while writes continue.
+//!
+//! To the client, such a read must appear to happen when the view was created. Its watch is therefore set at that moment, and all
+//! later events and responses of the connection are queued behind its response.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use quorate_base::planted::{self, Bug};
+use quorate_door::{Cx, PENDING_LISTS_MAX, RevokedViews};
+use quorate_realms::tree::ReadView;
+use quorate_realms::{Progress, QueryBudget};
+
+use super::session::Session;
+use super::{Zk, wire};
+
+/// A connection's long reads, oldest first. Boxed because few connections ever have one.
+pub(super) type LongReads = Option<Box<VecDeque<LongRead>>>;
+
+/// A long read in progress.
+#[derive(Debug)]
+pub(super) struct LongRead {
+    xid: i32,
+    opcode: i32,
+    view: Arc<ReadView>,
+    query: Vec<u8>,
+    budget: QueryBudget,
+    reply: Vec<u8>,
+    /// Output to send after this read's response.
+    queued_output: Vec<u8>,
+    /// If set, the connection is closed for this reason after `queued_output` is sent.
+    close_reason: Option<&'static str>,
+}
+
+impl Session {
+    /// The buffer for output to the client. During a long read, this is the queue behind its response.
+    pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
+        match self.last_long_read() {
+            Some(read) if !planted::is(Bug::OvertakeLongRead) => &mut read.queued_output,
+            _ => cx.out(),
+        }
+    }
+
+    /// The size of the unfinished long responses and the output queued behind them.
+    pub(super) fn queued_output_len(&self) -> usize {
+        self.long_reads
+            .iter()
+            .flat_map(|reads| reads.iter())
+            .map(|read| read.reply.len() + read.queued_output.len())
+            .sum()
+    }
+
+    /// The memory that the long reads use, in bytes.
+    pub(super) fn long_read_bytes(&self) -> usize {
+        let bytes = |read: &LongRead| {
+            size_of::<ReadView>() + read.query.len() + read.reply.capacity() + read.queued_output.capacity()
+        };
+        self.long_reads.iter().flat_map(|reads| reads.iter()).map(bytes).sum()
+    }
+
+    pub(super) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
+        self.long_reads.iter().flat_map(|reads| reads.iter()).any(|read| revoked.contains(&read.view))
+    }
+
+    pub(super) fn is_at_long_read_limit(&self) -> bool {
+        self.long_reads.as_ref().is_some_and(|reads| reads.len() >= PENDING_LISTS_MAX)
+    }
+
+    fn last_long_read(&mut self) -> Option<&mut LongRead> {
+        self.long_reads.as_mut()?.back_mut()
+    }
+
+    /// Closes the connection after all queued output.
+    pub(super) fn close_after_output(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
+        match self.last_long_read() {
+            Some(read) => read.close_reason = Some(reason),
+            None => cx.close(reason),
+        }
+    }
+
+    /// Starts a long read on `view` for the request at the front of the queue.
+    pub(super) fn start_long_read(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        view: &Arc<ReadView>,
+        query: &[u8],
+    ) {
+        let (xid, opcode, watched) = self.take_long_read(door, cx.now);
+        if let Some(target) = watched {
+            door.set_read_watches(cx.conn, opcode, &target, None);
+        }
+        self.long_reads.get_or_insert_default().push_back(LongRead {
+            xid,
+            opcode,
+            view: view.clone(),
+            query: query.to_vec(),
+            budget: QueryBudget::default(),
+            reply: Vec::new(),
+            queued_output: Vec::new(),
+            close_reason: None,
+        });
+        door.long_reads.push_back(cx.conn);
+    }
+
+    /// Works on the oldest long read for one turn. Returns false when it is finished.
+    pub(super) fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
+        let Some(reads) = &mut self.long_reads else { return false };
+        let read = reads.front_mut().expect("there is no row without one");
+        if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending {
+            return true;
+        }
+        let LongRead { xid, opcode, reply, queued_output, close_reason, .. } =
+            reads.pop_front().expect("just seen");
+        if reads.is_empty() {
+            self.long_reads = None;
+        }
+        let reply = door.audit_reply(self, cx.now, opcode, &reply);
+        wire::write_reply(cx.out(), xid, reply);
+        cx.out().extend_from_slice(&queued_output);
+        if let Some(reason) = close_reason {
+            cx.close(reason);
+        }
+        false
+    }
+}

@@ -1,0 +1,43 @@
+//! The entries of a connection's queue of requests.
+
+use std::collections::VecDeque;
+
+use quorate_base::Nanos;
+
+use super::reconfig::Reconfig;
+
+/// A request whose response has not been sent yet.
+#[derive(Debug)]
+pub(super) struct QueuedRequest {
+    pub xid: i32,
+    pub opcode: i32,
+    pub received_at: Nanos,
+    /// An upper bound on the memory that `state` uses.
+    pub bytes: usize,
+    pub state: RequestState,
+    /// The request is a write that scans a subtree.
+    pub is_scan: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum RequestState {
+    /// The request's record, held until earlier requests have completed.
+    Deferred(Box<[u8]>),
+    /// Issued as a write or read. A read that sets a watch keeps its path here, and a `multiRead` its record.
+    Issued(Option<Box<[u8]>>),
+    /// A `setWatches` request, split into pieces that are issued as separate reads.
+    SetWatches(VecDeque<Vec<u8>>),
+    /// A membership change, which takes several steps.
+    Reconfig(Box<Reconfig>),
+    /// A finished response that waits to reach the front of the queue. If `close_after` is set, the connection is closed after
+    /// the response.
+    Ready { err: i32, body: Vec<u8>, close_after: bool },
+    /// Closes the connection without a response when this entry reaches the front of the queue.
+    Disconnect,
+}
+
+impl RequestState {
+    pub fn is_issued(&self) -> bool {
+        matches!(self, RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_))
+    }
+}

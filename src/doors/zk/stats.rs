@@ -1,0 +1,227 @@
+//! The statistics for the four-letter words, admin pages and metrics, per edge and for the whole node.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+
+use quorate_base::ConnId;
+use quorate_door::{ConnectionCounts, NodeState};
+
+use super::conn_stats::{ConnStats, Counter};
+use super::listings::{Dump, Listings};
+use super::local_sessions::LocalSessions;
+
+/// The node's current role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Mode {
+    /// One node, no peers.
+    Standalone = 0,
+    Leader = 1,
+    Follower = 2,
+    Observer = 3,
+}
+
+impl Mode {
+    pub fn name(self) -> &'static str {
+        match self {
+            Mode::Standalone => "standalone",
+            Mode::Leader => "leader",
+            Mode::Follower => "follower",
+            Mode::Observer => "observer",
+        }
+    }
+}
+
+/// One edge's counters, aligned to avoid false sharing.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct EdgeStats {
+    pub received: Counter,
+    pub sent: Counter,
+    pub connections: Counter,
+    pub rejected: Counter,
+    pub outstanding: Counter,
+    pub events: Counter,
+    pub watches: Counter,
+    pub auth_failed: Counter,
+    /// The number of responses. The next two fields hold their total and maximum latency in microseconds.
+    pub responses: Counter,
+    pub latency_us: Counter,
+    pub latency_us_max: Counter,
+    /// The number of data watches, of connections with watches, and of watched paths.
+    pub data_watches: Counter,
+    pub watching_conns: Counter,
+    pub watched_paths: Counter,
+    /// The edge's connections. Locked only to add, remove or list them.
+    conns: Mutex<BTreeMap<ConnId, Arc<ConnStats>>>,
+}
+
+impl EdgeStats {
+    pub fn record_latency(&self, latency_us: u64) {
+        self.responses.add(1);
+        self.latency_us.add(latency_us);
+        if latency_us > self.latency_us_max.get() {
+            self.latency_us_max.set(latency_us);
+        }
+    }
+
+    pub fn add_conn(&self, conn: ConnId, stats: Arc<ConnStats>) {
+        self.conns.lock().expect("the lock is not poisoned").insert(conn, stats);
+    }
+
+    pub fn remove_conn(&self, conn: ConnId) {
+        self.conns.lock().expect("the lock is not poisoned").remove(&conn);
+    }
+}
+
+/// The size of the tree after the last command.
+#[derive(Debug, Default)]
+pub struct TreeStats {
+    pub zxid: Counter,
+    /// The number of znodes. ZooKeeper reports one more, because it counts the root twice.
+    pub nodes: Counter,
+    pub ephemerals: Counter,
+    pub bytes: Counter,
+    pub sessions: Counter,
+}
+
+/// The node's view of the ensemble.
+#[derive(Debug, Default)]
+pub struct EnsembleStats {
+    /// The number of voters. 0 or 1 on a standalone node.
+    pub voters: Counter,
+    /// The leader's id, or 0.
+    pub leader: Counter,
+    /// On the leader: the number of members that are in contact with it.
+    pub followers: Counter,
+    /// On the leader: the monotonic time at which it became leader.
+    pub leading_since_ms: Counter,
+}
+
+#[derive(Debug)]
+pub struct ServerStats {
+    edges: Vec<EdgeStats>,
+    mode: AtomicU8,
+    pub addresses: ConnectionCounts,
+    pub tree: TreeStats,
+    pub listings: Listings,
+    pub ensemble: EnsembleStats,
+    pub local_sessions: LocalSessions,
+    /// The monotonic time at which the node started. Adding `wall_offset_ms` converts monotonic time to wall time.
+    pub started_ms: Counter,
+    pub wall_offset_ms: Counter,
+}
+
+impl ServerStats {
+    pub fn new(edge_count: u8) -> ServerStats {
+        ServerStats {
+            edges: (0..edge_count.max(1)).map(|_| EdgeStats::default()).collect(),
+            mode: AtomicU8::new(Mode::Standalone as u8),
+            addresses: ConnectionCounts::default(),
+            tree: TreeStats::default(),
+            listings: Listings::new(usize::from(edge_count.max(1))),
+            ensemble: EnsembleStats::default(),
+            local_sessions: LocalSessions::default(),
+            started_ms: Counter::default(),
+            wall_offset_ms: Counter::default(),
+        }
+    }
+
+    /// The connections of all edges.
+    pub fn conns(&self) -> Vec<Arc<ConnStats>> {
+        let edge_conns = |edge: &EdgeStats| -> Vec<Arc<ConnStats>> {
+            edge.conns.lock().expect("the lock is not poisoned").values().cloned().collect()
+        };
+        self.edges.iter().flat_map(edge_conns).collect()
+    }
+
+    /// The mean and maximum request latency in milliseconds.
+    pub fn latency_ms(&self) -> (f64, u64) {
+        let responses = self.sum(|edge| &edge.responses).max(1) as f64;
+        let mean = self.sum(|edge| &edge.latency_us) as f64 / responses / 1000.0;
+        (mean, (self.max(|edge| &edge.latency_us_max) + 500) / 1000)
+    }
+
+    /// Updates the statistics. Called after each turn of the apply stage.
+    pub fn observe(&self, state: &NodeState<'_>) {
+        let cluster_view = state.cluster_view;
+        // A cluster of one has no ensemble to show.
+        if cluster_view.members.len() > 1 {
+            let is_leader = cluster_view.leader == Some(cluster_view.node_id);
+            let is_voter = cluster_view
+                .members
+                .iter()
+                .any(|member| member.node == cluster_view.node_id && member.is_voter);
+            let mode = match (is_leader, is_voter) {
+                (true, _) => Mode::Leader,
+                (false, true) => Mode::Follower,
+                (false, false) => Mode::Observer,
+            };
+            if mode != self.mode() {
+                self.ensemble.leading_since_ms.set(state.now.0 / 1_000_000);
+            }
+            let voters = cluster_view.members.iter().filter(|member| member.is_voter).count();
+            self.ensemble.leader.set(cluster_view.leader.map_or(0, |node| u64::from(node.0)));
+            self.ensemble.voters.set(voters as u64);
+            self.ensemble.followers.set(if is_leader { cluster_view.live.followers.read() } else { 0 });
+            self.set_mode(mode);
+        }
+        let tree = state.machine.tree();
+        let [nodes, ephemerals, bytes, sessions] = tree.stats();
+        self.tree.zxid.set(tree.zxid());
+        self.tree.nodes.set(nodes);
+        self.tree.ephemerals.set(ephemerals);
+        self.tree.bytes.set(bytes);
+        self.tree.sessions.set(sessions);
+        self.listings.dump.fill(self.listings.last_request(), || {
+            let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
+            let ephemeral_paths = tree
+                .ephemerals()
+                .map(|(session, ephemeral_paths)| (session, ephemeral_paths.map(text).collect()));
+            Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemeral_paths.collect() }
+        });
+    }
+
+    /// The counters of an edge. An out-of-range index maps to the last edge.
+    pub fn edge(&self, edge_index: u8) -> &EdgeStats {
+        &self.edges[usize::from(edge_index).min(self.edges.len() - 1)]
+    }
+
+    pub fn set_mode(&self, mode: Mode) {
+        self.mode.store(mode as u8, Ordering::Relaxed);
+    }
+
+    pub fn mode(&self) -> Mode {
+        match self.mode.load(Ordering::Relaxed) {
+            1 => Mode::Leader,
+            2 => Mode::Follower,
+            3 => Mode::Observer,
+            _ => Mode::Standalone,
+        }
+    }
+
+    pub fn sum(&self, counter: impl Fn(&EdgeStats) -> &Counter) -> u64 {
+        self.edges.iter().fold(0, |total, edge| total.wrapping_add(counter(edge).get()))
+    }
+
+    pub fn max(&self, counter: impl Fn(&EdgeStats) -> &Counter) -> u64 {
+        self.edges.iter().map(|edge| counter(edge).get()).max().unwrap_or(0)
+    }
+
+    /// Resets the per-connection statistics, for the four-letter word `crst`.
+    pub fn reset_conns(&self) {
+        self.conns().iter().for_each(|conn| conn.reset());
+    }
+
+    /// Resets the server statistics, for the four-letter word `srst`.
+    pub fn reset(&self) {
+        for edge in &self.edges {
+            for counter in
+                [&edge.received, &edge.sent, &edge.responses, &edge.latency_us, &edge.latency_us_max]
+            {
+                counter.set(0);
+            }
+        }
+    }
+}

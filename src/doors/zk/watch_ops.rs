@@ -1,0 +1,144 @@
+//! Requests that add, check, remove or restore watches.
+
+use std::collections::VecDeque;
+
+use quorate_base::planted::{self, Bug};
+use quorate_door::Cx;
+use quorate_realms::tree::jute::{Reader, Write, strings};
+use quorate_realms::tree::ops::{code, op};
+use quorate_realms::tree::read::event;
+
+use super::session::Session;
+use super::watches::{WatchKind, mode};
+use super::{Zk, wire};
+
+/// The maximum number of watches that one read restores.
+const WATCHES_PER_CHUNK: usize = 500;
+
+/// The cost of adding one watch, in the unit of `Cx::spend`.
+const WATCH_COST: usize = 1 << 10;
+
+/// The number of path vectors in a `setWatches2` record.
+const VECTOR_COUNT: usize = 5;
+
+/// Splits a `setWatches` record into records of at most `WATCHES_PER_CHUNK` paths.
+pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
+    let (since_zxid, vectors) = record.split_at(8);
+    let (mut reader, mut chunks) = (Reader::new(vectors), VecDeque::new());
+    for index in 0..VECTOR_COUNT {
+        let Ok(vector) = reader.string_vector() else { break };
+        let mut paths = strings(vector).peekable();
+        while paths.peek().is_some() {
+            let mut chunk = since_zxid.to_vec();
+            // The other vectors are empty.
+            chunk.resize(8 + 4 * index, 0);
+            let count_offset = chunk.len();
+            chunk.put_i32(0);
+            let mut count = 0i32;
+            for path in paths.by_ref().take(WATCHES_PER_CHUNK) {
+                chunk.put_bytes(path);
+                count += 1;
+            }
+            chunk[count_offset..count_offset + 4].copy_from_slice(&count.to_be_bytes());
+            chunk.resize(chunk.len() + 4 * (VECTOR_COUNT - 1 - index), 0);
+            chunks.push_back(chunk);
+        }
+    }
+    if chunks.is_empty() {
+        chunks.push_back(record.to_vec());
+    }
+    chunks
+}
+
+impl Session {
+    /// Handles a request that affects only the watch tables.
+    pub(super) fn on_watch_op(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        opcode: i32,
+        record: &[u8],
+    ) -> (i32, Vec<u8>) {
+        let mut reader = Reader::new(record);
+        let (Ok(path), Ok(watch_type)) = (reader.bytes(), reader.i32()) else {
+            return (code::MARSHALLING_ERROR, Vec::new());
+        };
+        // As in ZooKeeper, a null path is accepted and never fires.
+        let path = path.unwrap_or(b"\0");
+        let (conn, watches) = (cx.conn, &mut door.watches);
+        if opcode == op::ADD_WATCH {
+            match watch_type {
+                0 => {
+                    watches.add(WatchKind::Data, path, conn, mode::PERSISTENT);
+                    watches.add(WatchKind::Child, path, conn, mode::PERSISTENT);
+                }
+                1 => watches.add(WatchKind::Data, path, conn, mode::RECURSIVE),
+                _ => return (code::MARSHALLING_ERROR, Vec::new()),
+            }
+            door.update_watch_stats();
+            return (code::OK, vec![0; 4]);
+        }
+        // The tables and modes that each watcher type covers.
+        let targets: &[(WatchKind, u8)] = match watch_type {
+            1 => &[(WatchKind::Child, mode::ONCE)],
+            2 => &[(WatchKind::Data, mode::ONCE)],
+            3 => &[(WatchKind::Child, mode::ANY), (WatchKind::Data, mode::ANY)],
+            4 => &[(WatchKind::Data, mode::PERSISTENT), (WatchKind::Child, mode::PERSISTENT)],
+            5 => &[(WatchKind::Data, mode::RECURSIVE)],
+            _ => return (code::MARSHALLING_ERROR, Vec::new()),
+        };
+        let mut found = false;
+        for &(kind, modes) in targets {
+            found |= match opcode {
+                op::REMOVE_WATCHES => watches.remove(kind, path, conn, modes),
+                _ => watches.modes(kind, path, conn) & modes != 0,
+            };
+        }
+        door.update_watch_stats();
+        (if found { code::OK } else { code::NO_WATCHER }, Vec::new())
+    }
+
+    /// Restores a reconnected client's watches. Those that missed a change fire at once, and the others are registered.
+    pub(super) fn restore_watches(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        opcode: i32,
+        record: &[u8],
+        missed: &[u8],
+    ) {
+        let mut reader = Reader::new(record);
+        let _since = reader.i64();
+        let tables: &[(WatchKind, u8)] = &[
+            (WatchKind::Data, mode::ONCE),
+            (WatchKind::Data, mode::ONCE),
+            (WatchKind::Child, mode::ONCE),
+            (WatchKind::Data, mode::PERSISTENT),
+            (WatchKind::Data, mode::RECURSIVE),
+        ];
+        let count = if opcode == op::SET_WATCHES2 { 5 } else { 3 };
+        let mut missed = missed.iter();
+        for &(kind, modes) in &tables[..count] {
+            let Ok(vector) = reader.string_vector() else { return };
+            for path in strings(vector) {
+                match missed.next() {
+                    missed_event
+                        if planted::is(Bug::MissedUntold)
+                            || matches!(missed_event, None | Some(&event::NONE)) =>
+                    {
+                        cx.spend(WATCH_COST);
+                        door.watches.add(kind, path, cx.conn, modes);
+                        if modes == mode::PERSISTENT {
+                            door.watches.add(WatchKind::Child, path, cx.conn, modes);
+                        }
+                    }
+                    missed_event => {
+                        let event_type = *missed_event.unwrap_or(&event::NONE);
+                        wire::write_event(self.out(cx), -1, event_type, path);
+                    }
+                }
+            }
+        }
+        door.update_watch_stats();
+    }
+}

@@ -1,0 +1,84 @@
+//! Operator commands, which the leader executes. Any other node forwards them to the leader's peer port, where nodes authenticate
+//! each other, and returns the leader's response.
+
+use std::time::Duration;
+
+use quorate_base::Member;
+use quorate_pipeline::message::AdminRequest;
+use serde_json::{Value, json};
+use tokio::time;
+
+use super::Backend;
+use super::http::{self, Reply, Request};
+use super::routes::{self, Route, RouteMatch};
+use super::terminate::TerminationTarget;
+
+/// The time that the leader waits for a forwarded command. After that it responds with 202 and the command continues.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time that the forwarding node waits for the response.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Backend {
+    /// Executes an operator command. If another node is the leader, forwards `request_line` (the HTTP method and target) to that
+    /// node.
+    pub async fn run_command(&self, command: AdminRequest, request_line: &str) -> Reply {
+        match self.remote_leader().await {
+            Some(leader) => self.forward_to(&leader, request_line).await,
+            None => http::command_reply(self.node_client.call(command).await),
+        }
+    }
+
+    /// Whether TLS or a shared secret authenticates callers on the peer port. Unauthenticated callers may not send commands or
+    /// list sessions. Only matters until the membership records the directory keys.
+    pub fn authenticates_peers(&self) -> bool {
+        let is_tls = self.peer_client.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
+        is_tls || self.peer_client.secrets.is_some()
+    }
+
+    pub async fn remote_leader(&self) -> Option<Member> {
+        let status = self.node_client.cached_status().await.ok()?;
+        let leader = status.leader.filter(|leader| *leader != status.node)?;
+        status.config.members().iter().find(|member| member.id == leader).cloned()
+    }
+
+    /// Forwards a request to another node, and returns that node's response.
+    pub async fn forward_to(&self, member: &Member, request_line: &str) -> Reply {
+        let response = match self
+            .peer_client
+            .query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT)
+            .await
+        {
+            Ok(response) => response,
+            Err(error) => {
+                return Reply::error(
+                    503,
+                    format!("the request was forwarded to node {}: {error}", member.id.0),
+                );
+            }
+        };
+        let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());
+        Reply::json(code.unwrap_or(503), response["said"].clone())
+    }
+
+    /// Executes a request that another node has forwarded. That node has already checked the client's permissions.
+    pub async fn execute_forwarded(&self, method: &str, target: &str) -> Value {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let (method, path, query) = (method.into(), path.into(), query.into());
+        let request = Request { method, path, query, ..Request::default() };
+        let reply = match routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route) {
+            Ok(Route::Command(command)) => {
+                match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
+                    Ok(response) => http::command_reply(response),
+                    Err(_) => Reply::json(202, json!({ "done": false })),
+                }
+            }
+            Ok(Route::Terminate(connection @ TerminationTarget::Connection { .. })) => {
+                self.terminate(&connection, "").await
+            }
+            Ok(Route::MoveCommand(command)) => self.local_move_command(command),
+            Ok(_) => Reply::error(400, "this request is not an order that can be forwarded"),
+            Err(reply) => reply,
+        };
+        json!({ "code": reply.code, "said": serde_json::from_str::<Value>(&reply.body).unwrap_or_default() })
+    }
+}

@@ -1,0 +1,148 @@
+//! Lists the client connections of all members, most expensive first.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use quorate_base::Nanos;
+use quorate_pipeline::channel::ChannelWaker;
+use quorate_pipeline::edge::{ConnectionList, EdgeAdminHandle, EdgeCommand, SortKey};
+use serde_json::{Value, json};
+use tokio::{sync, time};
+
+use super::Backend;
+use super::http::Reply;
+use crate::clock;
+
+/// The maximum number of rows in a response, which is also the limit of each edge's list.
+const ROWS_MAX: usize = 200;
+/// The minimum and maximum interval over which request rates are measured.
+const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
+const RATE_WINDOW_MAX: Nanos = Nanos(10_000_000_000);
+/// The maximum number of polls for an edge's list, `POLL_INTERVAL` apart.
+const POLLS_MAX: u32 = 500;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The timeout for a peer's list. It is long because the peer may first have to measure request rates.
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Default)]
+pub struct ConnectionLister {
+    /// The admin handle of each edge, by edge index.
+    edges: Vec<Arc<EdgeAdminHandle>>,
+    /// The time of the last listing.
+    last_listed_at: Cell<Nanos>,
+    /// Serializes listings, because an edge builds one list at a time.
+    list_lock: sync::Mutex<()>,
+}
+
+pub fn parse_sort_key(sort_key: &str) -> Option<SortKey> {
+    match sort_key {
+        "requests" => Some(SortKey::Requests),
+        "watches" => Some(SortKey::Watches),
+        "unread" => Some(SortKey::Unread),
+        _ => None,
+    }
+}
+
+fn sort_key_name(sort_key: SortKey) -> &'static str {
+    match sort_key {
+        SortKey::Requests => "requests",
+        SortKey::Watches => "watches",
+        SortKey::Unread => "unread",
+    }
+}
+
+impl ConnectionLister {
+    pub fn new(edges: Vec<Arc<EdgeAdminHandle>>) -> ConnectionLister {
+        ConnectionLister { edges, ..ConnectionLister::default() }
+    }
+}
+
+impl Backend {
+    /// Sends an operator command to an edge.
+    pub fn send_to_edge(&self, edge_index: usize, command: EdgeCommand) {
+        if let Some(edge) = self.connections.edges.get(edge_index) {
+            edge.send(command);
+            self.wakers.iter().for_each(|waker| waker.wake());
+        }
+    }
+
+    async fn list_by_edge(&self, sort_key: SortKey) -> Vec<ConnectionList> {
+        let edges = &self.connections.edges;
+        let request_ids: Vec<u64> = edges.iter().map(|edge| edge.request_list(sort_key)).collect();
+        let mut lists: Vec<Option<ConnectionList>> = edges.iter().map(|_| None).collect();
+        for _ in 0..POLLS_MAX {
+            self.wakers.iter().for_each(|waker| waker.wake());
+            time::sleep(POLL_INTERVAL).await;
+            for ((edge, request_ids), list) in edges.iter().zip(&request_ids).zip(&mut lists) {
+                *list = list.take().or_else(|| edge.take_list(*request_ids));
+            }
+            if lists.iter().all(Option::is_some) {
+                break;
+            }
+        }
+        self.connections.last_listed_at.set(clock::now());
+        lists.into_iter().map(Option::unwrap_or_default).collect()
+    }
+
+    /// The connections of this node.
+    pub async fn local_connections(&self, sort_key: SortKey) -> Value {
+        let _guard = self.connections.list_lock.lock().await;
+        let node = self.node_client.cached_status().await.map_or(0, |status| status.node.0);
+        // Request rates are measured between two listings, so take a new baseline if the last listing is too old.
+        if clock::now().since(self.connections.last_listed_at.get()) > RATE_WINDOW_MAX {
+            self.list_by_edge(sort_key).await;
+            time::sleep(RATE_WINDOW_MIN).await;
+        }
+        let (mut rows, mut doors) = (Vec::new(), BTreeMap::new());
+        for (edge_index, list) in self.list_by_edge(sort_key).await.into_iter().enumerate() {
+            list.count_by_door.iter().for_each(|(door, count)| *doors.entry(*door).or_insert(0) += count);
+            rows.extend(list.rows.into_iter().map(|row| {
+                let (ip, port) = row.remote_addr;
+                let session = Some(row.client.session).filter(|id| *id != 0).map(|id| format!("{id:x}"));
+                json!({
+                    "id": format!("{node}-{edge_index}-{}-{}", row.conn.slot, row.conn.generation),
+                    "node": node,
+                    "door": row.door,
+                    "from": std::net::SocketAddr::new(ip, port).to_string(),
+                    "session": session,
+                    "requests": row.request_rate,
+                    "watches": row.client.watches,
+                    "unread": row.unread_bytes,
+                })
+            }));
+        }
+        json!({ "rows": rows, "doors": doors })
+    }
+
+    /// The connections of all members.
+    pub async fn connections(&self, sort_key: SortKey) -> Reply {
+        let status = match self.node_client.cached_status().await {
+            Ok(status) => status,
+            Err(error) => return Reply::error(503, error),
+        };
+        let peers = status.other_members();
+        let page = format!("connections {}", sort_key_name(sort_key));
+        let (local, results) =
+            zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT))
+                .await;
+        let unreachable: Vec<u8> = peers
+            .iter()
+            .zip(&results)
+            .filter(|(_, results)| results.is_err())
+            .map(|(member, _)| member.id.0)
+            .collect();
+        let reports: Vec<Value> = results.into_iter().flatten().chain([local]).collect();
+        let mut doors: BTreeMap<&str, u64> = BTreeMap::new();
+        for (door, count) in reports.iter().filter_map(|report| report["doors"].as_object()).flatten() {
+            *doors.entry(door).or_default() += count.as_u64().unwrap_or(0);
+        }
+        let mut rows: Vec<&Value> =
+            reports.iter().filter_map(|report| report["rows"].as_array()).flatten().collect();
+        rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
+        rows.truncate(ROWS_MAX);
+        Reply::json(200, json!({ "rows": rows, "doors": doors, "silent": unreachable }))
+    }
+}

@@ -1,0 +1,405 @@
+//! Parses the admin door's HTTP requests and builds its replies. Performs no I/O.
+
+use std::borrow::Cow;
+
+use quorate_base::date;
+use quorate_doors::probe::CHECK_HEADER;
+use quorate_observe::MetricsWriter;
+use quorate_pipeline::message::{AdminResponse, Status};
+use quorate_tls::CertInfo;
+use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, take_head};
+use serde_json::json;
+
+use crate::admin::members;
+
+/// The maximum apply lag, in batches, at which a node reports that it is ready.
+const READY_LAG_MAX: u64 = 100;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Request {
+    pub method: String,
+    pub path: String,
+    pub query: String,
+    pub keep_alive: bool,
+    /// The `Host` header. The module `csrf` uses it with `origin` and `fetch_site` to detect cross-site requests.
+    pub host: Option<String>,
+    pub origin: Option<String>,
+    pub fetch_site: Option<String>,
+    /// Whether the request has the dashboard script's `X-Quorate` header. Links, forms and cross-site scripts cannot add it.
+    pub is_from_dashboard: bool,
+    /// Whether a health check sent the request, on behalf of the client that registered the check.
+    pub is_health_check: bool,
+    /// The admin token that the client presents. Empty if there is none.
+    pub token: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Reply {
+    pub code: u16,
+    pub content_type: &'static str,
+    pub body: String,
+    /// The content security policy, which limits what a browser may load and run.
+    pub csp: Cow<'static, str>,
+}
+
+/// A content security policy that lets the page load and run nothing.
+pub const CSP_DENY_ALL: Cow<'static, str> = Cow::Borrowed("default-src 'none'; frame-ancestors 'none'");
+
+impl Reply {
+    pub fn text(code: u16, body: impl Into<String>) -> Reply {
+        Reply { code, content_type: "text/plain; version=0.0.4", body: body.into(), csp: CSP_DENY_ALL }
+    }
+
+    pub fn json(code: u16, value: serde_json::Value) -> Reply {
+        Reply { code, content_type: "application/json", body: format!("{value}\n"), csp: CSP_DENY_ALL }
+    }
+
+    pub fn error(code: u16, reason: impl Into<String>) -> Reply {
+        Reply::json(code, json!({ "error": reason.into() }))
+    }
+
+    /// The text of an error, for the log.
+    pub fn error_text(&self) -> String {
+        let value: serde_json::Value = serde_json::from_str(&self.body).unwrap_or_default();
+        value["error"].as_str().unwrap_or_default().to_owned()
+    }
+
+    pub fn encode(&self, keep_alive: bool) -> Vec<u8> {
+        let reason = match self.code {
+            200 => "OK",
+            202 => "Accepted",
+            400 => "Bad Request",
+            403 => "Forbidden",
+            404 => "Not Found",
+            405 => "Method Not Allowed",
+            409 => "Conflict",
+            413 => "Content Too Large",
+            _ => "Service Unavailable",
+        };
+        let Reply { code, content_type, body, csp } = self;
+        let connection = if keep_alive { "keep-alive" } else { "close" };
+        format!(
+            "HTTP/1.1 {code} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n\
+             Connection: {connection}\r\nCache-Control: no-store\r\nContent-Security-Policy: {csp}\r\n\
+             X-Content-Type-Options: nosniff\r\nReferrer-Policy: no-referrer\r\n\r\n{body}",
+            body.len()
+        )
+        .into_bytes()
+    }
+}
+
+/// The response head for a file download of `length` bytes. The connection closes after the file.
+pub fn file_head(length: u64) -> String {
+    format!(
+        "HTTP/1.1 200 OK\r\nContent-Type: application/octet-stream\r\nContent-Length: {length}\r\n\
+         Connection: close\r\n\r\n"
+    )
+}
+
+/// Parses the first request in `input`. Returns it with its total length, or `None` if it is incomplete.
+pub fn parse(input: &[u8], max: usize) -> Result<Option<(Request, usize)>, Reply> {
+    let too_large = || Reply::error(413, format!("a request may have at most {max} bytes"));
+    let (mut rest, mut headers) = (input, EMPTY_HEADERS);
+    // No route uses a body, so `100 Continue` is discarded.
+    let (head, body_len) = match take_head(&mut rest, &mut headers, &mut Vec::new()) {
+        (ParseResult::Complete(head), Some(body_len)) if body_len <= max as u64 => (head, body_len as usize),
+        (ParseResult::Complete(_), None) => {
+            return Err(Reply::error(400, "chunked bodies are not supported"));
+        }
+        (ParseResult::Incomplete(_), _) if input.len() < max => return Ok(None),
+        (ParseResult::Complete(_) | ParseResult::Incomplete(_), _) => return Err(too_large()),
+        (ParseResult::Invalid(_, reason), _) => return Err(Reply::error(400, reason)),
+    };
+    if rest.len() < body_len {
+        return Ok(None);
+    }
+    let header = |name| {
+        head.headers.get_all(name).next().map(|header| String::from_utf8_lossy(header).trim().to_owned())
+    };
+    let (path, query) = head.target.split_once('?').unwrap_or((head.target, ""));
+    // A download link cannot set a header, so the token may be a parameter. It is removed, because the query is logged.
+    let (tokens, query): (Vec<_>, Vec<_>) = query.split('&').partition(|part| part.starts_with("token="));
+    let header_token = || Some(header("authorization")?.strip_prefix("Bearer ")?.to_owned());
+    let token = tokens.first().map(|part| part["token=".len()..].to_owned()).or_else(header_token);
+    let request = Request {
+        method: head.method.to_owned(),
+        path: path.to_owned(),
+        query: query.join("&"),
+        token: token.unwrap_or_default(),
+        is_health_check: header(CHECK_HEADER).is_some(),
+        keep_alive: !head.should_close,
+        host: header("host"),
+        origin: header("origin"),
+        fetch_site: header("sec-fetch-site"),
+        is_from_dashboard: header("x-quorate").is_some(),
+    };
+    Ok(Some((request, input.len() - rest.len() + body_len)))
+}
+
+/// Removes the reason from a `/readyz` reply, for callers without `Permission::View`.
+pub fn redact_readyz(reply: &Reply) -> Reply {
+    Reply::text(reply.code, if reply.code == 200 { "ready\n" } else { "not ready\n" })
+}
+
+pub fn readyz(status: Result<Status, String>) -> Reply {
+    let status = match status {
+        Ok(status) => status,
+        Err(reason) => return Reply::text(503, reason + "\n"),
+    };
+    let lag = status.leader_commit.max(status.commit).0.saturating_sub(status.applied.0);
+    match (&status.halt_reason, status.leader) {
+        (Some(reason), _) => Reply::text(503, format!("halted: {reason}\n")),
+        _ if status.removed => Reply::text(503, "this node has been removed from the cluster: stop it\n"),
+        (None, None) => Reply::text(503, status.election_deadlock.unwrap_or("no leader".into()) + "\n"),
+        // The ZooKeeper door rejects clients in this state.
+        (None, Some(leader)) if !status.serving => {
+            Reply::text(503, format!("node {leader} leads, but no quorum has confirmed it yet\n"))
+        }
+        (None, Some(_)) if !status.is_bootstrapped => Reply::text(
+            503,
+            "waiting until the founding members are recorded in the log, which requires all of them to run\n",
+        ),
+        (None, Some(_)) if lag > READY_LAG_MAX => {
+            Reply::text(503, format!("catching up, {lag} batches to go\n"))
+        }
+        // Reads and deletions still work, so clients should still be sent here.
+        (None, Some(leader)) if status.disk.rejects_writes => Reply::text(
+            200,
+            format!(
+                "ready, node {leader} leads; the disks are full, and writes that add data are refused: delete data, or give \
+                 the nodes more space\n"
+            ),
+        ),
+        (None, Some(leader)) if status.disk.is_full => Reply::text(
+            200,
+            format!("ready, node {leader} leads; the disk of this node is full: free some space on it\n"),
+        ),
+        (None, Some(leader)) => Reply::text(200, format!("ready, node {leader} leads\n")),
+    }
+}
+
+pub fn status_reply(status: Result<Status, String>, files: &FileStatus) -> Reply {
+    match status {
+        Ok(status) => Reply::json(200, status_json(&status, files)),
+        Err(reason) => Reply::error(503, reason),
+    }
+}
+
+/// The status of a node's reloadable files, such as its certificates.
+#[derive(Debug, Default)]
+pub struct FileStatus {
+    /// The certificates in use.
+    pub certificates: Vec<CertInfo>,
+    /// The errors of changed files that could not be reloaded.
+    pub reload_errors: Vec<String>,
+}
+
+pub fn status_json(status: &Status, files: &FileStatus) -> serde_json::Value {
+    let members: Vec<_> = status.config.members().iter().map(members::member_json).collect();
+    let certificates = files.certificates.iter().map(|CertInfo { kind, file, name, expires_at }| {
+        json!({ "what": kind, "file": file, "name": name, "until": expires_at })
+    });
+    let plan: Vec<_> = status.config.plan.steps.iter().map(members::step_json).collect();
+
+    json!({
+        "node": status.node.0,
+        "cluster": status.cluster.to_string(),
+        "version": env!("CARGO_PKG_VERSION"),
+        "leader": status.leader.map(|id| id.0),
+        "epoch": status.epoch.0,
+        "commit": status.commit.0,
+        "applied": status.applied.0,
+        "lag": status.leader_commit.max(status.commit).0.saturating_sub(status.applied.0),
+        "durable": status.durable.0,
+        "last": status.last_index.0,
+        "base": status.base.0,
+        "snapshot": status.snapshot.0,
+        "incarnation": status.incarnation.to_string(),
+        "life": status.boot.0,
+        "unknown": status.unknown_slots,
+        "bad_supers": status.replica_stats.bad_superblocks,
+        "level": status.level,
+        "newest_level": status.max_level,
+        "impasse": status.election_deadlock,
+        "halted": status.halt_reason,
+        "removed": status.removed,
+        "disk": {
+            "bound": status.disk.limit_bytes,
+            "taken": status.disk.used_bytes,
+            "state": status.disk.state_bytes,
+            "state_max": status.disk.state_bytes_max,
+            "refuses": status.disk.rejects_writes,
+            "full": status.disk.is_full,
+            "owes": status.unwritten_bytes,
+            "lag_ms": status.disk_lag.as_millis(),
+        },
+        "checkpoint": status.checkpoint_metrics.iter().map(|metric| (metric.name.to_owned(), json!(metric.value))).collect::<serde_json::Map<_, _>>(),
+        "damaged": status.damaged_leaves,
+        "members": members,
+        "plan": plan,
+        "certificates": certificates.collect::<Vec<_>>(),
+        "files_refused": files.reload_errors,
+    })
+}
+
+pub fn command_reply(response: Result<AdminResponse, String>) -> Reply {
+    match response {
+        Ok(AdminResponse::Done) => Reply::json(200, json!({ "done": true })),
+        Ok(AdminResponse::ProposedAt(index)) => Reply::json(200, json!({ "done": true, "index": index.0 })),
+        Ok(AdminResponse::Rejected(reason)) => Reply::error(409, reason),
+        Ok(AdminResponse::Status(_) | AdminResponse::Traces(_)) => {
+            Reply::error(503, "the node sent an unexpected response")
+        }
+        Err(reason) => Reply::error(503, reason),
+    }
+}
+
+/// Writes the node's status as Prometheus gauges.
+pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
+    let is_leader = u64::from(status.leader == Some(status.node));
+    for (name, help, value) in [
+        ("leader", "The leader's id, 0 without one.", status.leader.map_or(0, |id| u64::from(id.0))),
+        ("leads", "1 on the leader.", is_leader),
+        ("epoch", "The current epoch.", status.epoch.0),
+        ("commit_index", "The last batch known to be committed.", status.commit.0),
+        ("applied_index", "The last batch applied.", status.applied.0),
+        ("durable_index", "The last batch on this node's disk.", status.durable.0),
+        ("last_index", "The last batch of this node's log.", status.last_index.0),
+        ("base_index", "Index of the log's base snapshot.", status.base.0),
+        ("unknown_slots", "Batches of the log that wait for an intact copy.", status.unknown_slots),
+        (
+            "bad_supers",
+            "Copies of the superblock that were damaged when this node started.",
+            status.replica_stats.bad_superblocks,
+        ),
+        ("halted", "1 if this node has stopped permanently.", u64::from(status.halt_reason.is_some())),
+        ("removed", "1 if this node has been removed from the cluster.", u64::from(status.removed)),
+        ("disk_bound_bytes", "Size limit of the data directory.", status.disk.limit_bytes),
+        ("disk_taken_bytes", "Space used by the data directory.", status.disk.used_bytes),
+        ("state_bytes", "Size of a snapshot of the current state.", status.disk.state_bytes),
+        (
+            "state_max_bytes",
+            "Size of the largest state that fits on this node's disk.",
+            status.disk.state_bytes_max,
+        ),
+        (
+            "disk_refuses",
+            "1 on a leader that rejects writes that add data, because no majority has disk space for them.",
+            u64::from(status.disk.rejects_writes),
+        ),
+        (
+            "disk_full",
+            "1 on a node whose disk had no room for the last file that it needed.",
+            u64::from(status.disk.is_full),
+        ),
+        ("disk_owes_bytes", "Batches that wait in memory for this node's disk.", status.unwritten_bytes),
+        (
+            "disk_lag_ms",
+            "How long the oldest batch has waited for this node's disk.",
+            status.disk_lag.as_millis(),
+        ),
+        ("life", "Boot number, which increases with each start of the node.", status.boot.0),
+        ("elections", "Elections that this node began.", status.replica_stats.elections),
+        ("repairs", "Damaged batches that were repaired from peers.", status.replica_stats.repairs),
+        ("installs", "Snapshots installed from peers.", status.replica_stats.installs),
+        ("resends", "Batches sent again to a peer.", status.replica_stats.resends),
+        (
+            "strangers",
+            "Ignored responses from incarnations that no configuration names.",
+            status.replica_stats.outsider_messages,
+        ),
+    ] {
+        text.gauge(name, help, &[], value);
+    }
+    status.checkpoint_metrics.iter().for_each(|metric| text.metric("checkpoint", *metric, &[]));
+}
+
+/// Writes the expiry times of certificates and revocation lists as gauges, for alerting.
+pub fn write_expiry_gauges(text: &mut MetricsWriter, certificates: &[CertInfo]) {
+    for cert in certificates {
+        let Some(expiry_ms) = date::parse(&cert.expires_at) else { continue };
+        let (file, help) = (
+            cert.file.display().to_string(),
+            "Expiry time of a loaded certificate or revocation list, in seconds since 1970.",
+        );
+        text.gauge(
+            "certificate_ends_seconds",
+            help,
+            &[("what", cert.kind), ("file", &file)],
+            expiry_ms / 1000,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::{Index, NodeId};
+    use quorate_pipeline::message::DiskStatus;
+
+    use super::*;
+
+    fn parse_request(text: &str) -> Request {
+        parse(text.as_bytes(), 1000).unwrap().unwrap().0
+    }
+
+    #[test]
+    fn only_complete_requests_are_parsed() {
+        let text = "POST /transfer?to=2 HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabcGET";
+        for end in 0..text.len() - 3 {
+            assert_eq!(parse(&text.as_bytes()[..end], 1000).unwrap(), None, "{end}");
+        }
+        let (request, len) = parse(text.as_bytes(), 1000).unwrap().unwrap();
+        assert_eq!(
+            (request.path.as_str(), request.query.as_str(), request.keep_alive),
+            ("/transfer", "to=2", true)
+        );
+        assert_eq!(&text[len..], "GET");
+        assert!(!parse_request("GET / HTTP/1.1\r\nConnection: close\r\n\r\n").keep_alive);
+        assert!(!parse_request("GET / HTTP/1.0\r\n\r\n").keep_alive);
+        assert_eq!(parse(b"\x00\x01", 1000).unwrap_err().code, 400);
+        assert_eq!(parse(&[b'a'; 1001], 1000).unwrap_err().code, 413);
+        assert_eq!(parse(b"GET / HTTP/1.1\r\nContent-Length: 9999\r\n\r\n", 1000).unwrap_err().code, 413);
+    }
+
+    #[test]
+    fn a_ready_node_has_a_leader_and_has_caught_up() {
+        let healthy = Status {
+            leader: Some(NodeId(2)),
+            serving: true,
+            is_bootstrapped: true,
+            commit: Index(20_000),
+            applied: Index(19_950),
+            ..Status::default()
+        };
+        assert_eq!(readyz(Ok(healthy.clone())).code, 200);
+        assert_eq!(readyz(Ok(Status { applied: Index(5), ..healthy.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { leader_commit: Index(99_999), ..healthy.clone() })).code, 503);
+        assert_eq!(readyz(Ok(Status { leader: None, ..healthy.clone() })).code, 503);
+        let deadlocked = Status {
+            leader: None,
+            election_deadlock: Some("nobody can lead: why".into()),
+            ..healthy.clone()
+        };
+        assert!(readyz(Ok(deadlocked.clone())).body.contains("nobody can lead"));
+        assert!(status_reply(Ok(deadlocked), &FileStatus::default()).body.contains("nobody can lead"));
+        let full = DiskStatus { is_full: true, ..DiskStatus::default() };
+        for disk in [full, DiskStatus { rejects_writes: true, ..full }] {
+            let reply = readyz(Ok(Status { disk, ..healthy.clone() }));
+            assert!(reply.code == 200 && reply.body.contains("full"), "{reply:?}");
+        }
+        // Regression: with slow disks, a leader was reported ready before its first batch was durable, and then rejected clients.
+        assert_eq!(readyz(Ok(Status { serving: false, ..healthy.clone() })).code, 503);
+        // Not ready, because if a founding member failed now, all other members would have to wait for it.
+        assert_eq!(readyz(Ok(Status { is_bootstrapped: false, ..healthy.clone() })).code, 503);
+        let removed = readyz(Ok(Status { removed: true, ..healthy.clone() }));
+        assert!(removed.code == 503 && removed.body.contains("removed"));
+        assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..healthy.clone() })).code, 503);
+        assert_eq!(readyz(Err("gone".into())).code, 503);
+        let counts = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
+        let body = status_reply(Ok(Status { replica_stats: counts, ..healthy }), &FileStatus::default()).body;
+        assert!(
+            body.contains("\"bad_supers\":1") && body.contains("\"lag\":50") && body.contains("\"leader\":2"),
+            "{body}"
+        );
+    }
+}

@@ -1,0 +1,120 @@
+//! The admin thread's client for the order stage. Several requests may be pending at once, because a membership plan gets its
+//! response only when its last step commits and must not block other requests.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::Nanos;
+use quorate_pipeline::channel::{ChannelWaker, Rx, Tx};
+use quorate_pipeline::message::{AdminRequest, AdminResponse, Status};
+use tokio::time;
+
+use super::response_cache::ResponseCache;
+use crate::waker::LoopWaker;
+
+/// The timeout for an ordinary request.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for a membership plan, after which the operator is referred to `/status`. It is long because a new member must
+/// first receive all data.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The lifetime of the cached status.
+const STATUS_MAX_AGE: Nanos = Nanos(20_000_000);
+
+/// The upper limit of the polling interval for a response. The interval starts small and doubles after each poll.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
+
+pub struct NodeClient {
+    requests: RefCell<Tx<(u64, AdminRequest)>>,
+    responses: RefCell<Rx<(u64, AdminResponse)>>,
+    /// Wakes the event loop that runs the order stage.
+    waker: Arc<LoopWaker>,
+    last_request_id: Cell<u64>,
+    /// The requests whose caller is still waiting, by request id. Each holds its response once that arrives.
+    pending: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
+    /// The status, shared by all probes.
+    cached_status: ResponseCache<Result<Status, String>>,
+}
+
+/// Removes a request from `NodeClient::pending` when its caller stops waiting.
+struct PendingGuard<'a>(&'a NodeClient, u64);
+
+impl Drop for PendingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.pending.borrow_mut().remove(&self.1);
+    }
+}
+
+impl NodeClient {
+    pub fn new(
+        requests: Tx<(u64, AdminRequest)>,
+        responses: Rx<(u64, AdminResponse)>,
+        waker: Arc<LoopWaker>,
+    ) -> NodeClient {
+        NodeClient {
+            requests: RefCell::new(requests),
+            responses: RefCell::new(responses),
+            waker,
+            last_request_id: Cell::new(0),
+            pending: RefCell::default(),
+            cached_status: ResponseCache::new(STATUS_MAX_AGE),
+        }
+    }
+
+    /// The status, at most `STATUS_MAX_AGE` old.
+    pub async fn cached_status(&self) -> Result<Status, String> {
+        self.cached_status.get_or_fetch(async || self.status().await).await
+    }
+
+    pub async fn status(&self) -> Result<Status, String> {
+        match self.call(AdminRequest::Status).await? {
+            AdminResponse::Status(status) => Ok(*status),
+            other => Err(format!("expected a status, received {other:?}")),
+        }
+    }
+
+    pub async fn call(&self, request: AdminRequest) -> Result<AdminResponse, String> {
+        let (timeout, timeout_message) = match request {
+            AdminRequest::ChangeMembers(_) => {
+                (PLAN_TIMEOUT, "the plan is still under way; /status shows its steps")
+            }
+            _ => (TIMEOUT, "the node does not answer"),
+        };
+        let request_id = self.last_request_id.get() + 1;
+        self.last_request_id.set(request_id);
+        if self.requests.borrow().free_slots() == 0 {
+            return Err("the node does not answer".into());
+        }
+        self.pending.borrow_mut().insert(request_id, None);
+        let _guard = PendingGuard(self, request_id);
+        self.requests.borrow_mut().send((request_id, request));
+        self.waker.wake();
+        let (mut waited, mut interval) = (Duration::ZERO, Duration::from_micros(100));
+        loop {
+            self.dispatch_responses();
+            let received = self.pending.borrow_mut().get_mut(&request_id).and_then(Option::take);
+            if let Some(response) = received {
+                return Ok(response);
+            }
+            if waited >= timeout {
+                return Err(timeout_message.into());
+            }
+            time::sleep(interval).await;
+            waited += interval;
+            interval = (interval * 2).min(POLL_INTERVAL_MAX);
+        }
+    }
+
+    /// Delivers received responses to their callers. Drops a response if its caller has stopped waiting.
+    fn dispatch_responses(&self) {
+        let mut responses = self.responses.borrow_mut();
+        while let Some((request_id, response)) = responses.try_recv() {
+            if let Some(slot) = self.pending.borrow_mut().get_mut(&request_id) {
+                *slot = Some(response);
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Sends admin queries to other members. Uses their peer ports, because admin doors usually listen only on loopback.
+
+use std::io::{self, ErrorKind};
+use std::net::ToSocketAddrs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::Member;
+use quorate_pipeline::peer::{DirKey, PeerQuery, Secrets};
+use serde_json::Value;
+use tokio::task;
+
+use crate::clock;
+use crate::keys::KeyRing;
+use crate::peer_query::{QueryTarget, query_peer};
+
+/// The timeout for each step of a status query, which open dashboards repeat. A slower member is shown as unreachable.
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Default)]
+pub struct PeerClient {
+    /// The TLS keys, or `None` if peer connections do not use TLS.
+    pub keys: Option<Arc<KeyRing>>,
+    pub secrets: Option<Secrets>,
+    /// The key of this node's data directory.
+    pub key: Option<Arc<DirKey>>,
+}
+
+impl PeerClient {
+    /// Queries all members concurrently, so that a hung member does not delay the others. Returns the responses in the order of
+    /// `members`.
+    pub async fn query_all(
+        &self,
+        members: &[Member],
+        page: &str,
+        timeout: Duration,
+    ) -> Vec<Result<Value, String>> {
+        let spawn_query = |member: &Member| {
+            let (member, client, query) = (member.clone(), self.clone(), PeerQuery::Page(page.to_owned()));
+            task::spawn_blocking(move || {
+                client.query_blocking(&member, &query, timeout).map_err(|error| describe_error(&error))
+            })
+        };
+        let handles: Vec<_> = members.iter().map(spawn_query).collect();
+        let mut results = Vec::new();
+        for handle in handles {
+            results.push(handle.await.unwrap_or_else(|_| Err("the request thread has ended".into())));
+        }
+        results
+    }
+
+    pub async fn query_one(&self, member: &Member, page: String, timeout: Duration) -> Result<Value, String> {
+        let (member, client) = (member.clone(), self.clone());
+        let job = move || client.query_blocking(&member, &PeerQuery::Page(page), timeout);
+        let response = task::spawn_blocking(job).await;
+        response
+            .map_err(|_| "the request thread has ended".to_owned())?
+            .map_err(|error| describe_error(&error))
+    }
+
+    fn query_blocking(&self, member: &Member, query: &PeerQuery, timeout: Duration) -> io::Result<Value> {
+        let mut addresses = member.address.to_socket_addrs()?;
+        let address = addresses.next().ok_or_else(|| io::Error::other("its host name does not resolve"))?;
+        let keys = self.keys.as_ref().map(|keys| keys.current());
+        let tls = keys.as_ref().and_then(|keys| keys.outbound.as_ref());
+        // The host name is not checked, because the certificate and the response identify the node.
+        let (secrets, key) = (self.secrets.as_ref(), self.key.as_deref());
+        let target = QueryTarget { address, host: "0.0.0.0", tls, secrets, node: member.id, key };
+        let sent_ms = clock::wall_ms();
+        let mut response: Value = serde_json::from_slice(&query_peer(&target, query, timeout)?)?;
+        if let Some(remote_ms) = response["clock_ms"].as_u64() {
+            response["ahead_ms"] = clock_skew_ms(remote_ms, sent_ms, clock::wall_ms()).into();
+        }
+        if let Some(error) = response["error"].as_str() {
+            return Err(io::Error::other(error));
+        }
+        match response["status"]["node"].as_u64() {
+            Some(id) if id != u64::from(member.id.0) => {
+                Err(io::Error::other(format!("node {id} answers at its address, {}", member.address)))
+            }
+            _ => Ok(response),
+        }
+    }
+}
+
+/// Returns the smallest clock offset that is consistent with `remote_ms` having been read between `sent_ms` and `received_ms`. It
+/// is positive if the remote clock is ahead.
+fn clock_skew_ms(remote_ms: u64, sent_ms: u64, received_ms: u64) -> i64 {
+    remote_ms as i64 - remote_ms.clamp(sent_ms, received_ms.max(sent_ms)) as i64
+}
+
+fn describe_error(error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::ConnectionRefused => "its process does not run".into(),
+        ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof => {
+            "it closed the connection: its process may have ended".into()
+        }
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => "it does not answer in time".into(),
+        _ => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_skew_excludes_the_network_delay() {
+        assert_eq!(
+            [990, 1000, 1015, 1020, 5000].map(|remote_ms| clock_skew_ms(remote_ms, 1000, 1020)),
+            [-10, 0, 0, 0, 3980]
+        );
+        assert_eq!(clock_skew_ms(700, 1000, 900), -300, "this clock was set back meanwhile");
+    }
+}

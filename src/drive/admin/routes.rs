@@ -1,0 +1,290 @@
+//! The admin door's routes, and the permission that each requires.
+
+use quorate_base::{NodeId, Permission, Step};
+use quorate_doors::{Servers, SessionRef};
+use quorate_pipeline::edge::SortKey;
+use quorate_pipeline::message::AdminRequest;
+
+use crate::admin::http::{Reply, Request};
+use crate::admin::terminate::TerminationTarget;
+use crate::admin::{connections, dashboard, members};
+
+/// A parsed admin request.
+#[derive(Debug)]
+pub enum Route {
+    Healthz,
+    Readyz,
+    Metrics,
+    Status,
+    /// The status of all members, side by side.
+    Cluster,
+    /// The latencies of one operation over the last hour. Holds the door and the operation's name.
+    LatencyHistory(String, String),
+    /// Traces of individual batches: see `traces`.
+    Traces(String),
+    /// The newest lines of the log.
+    Log,
+    /// A snapshot of the current state.
+    Download,
+    /// An operator command that the node executes.
+    Command(AdminRequest),
+    /// A door's admin page. Holds the door's id and the page's name.
+    Page(u32, String),
+    /// A data browser page. Holds the page's name and the query string.
+    Data(String, String),
+    /// The client connections, sorted by the given key.
+    Connections(SortKey),
+    /// Terminates a connection, session or lease.
+    Terminate(TerminationTarget),
+    /// The status of the move.
+    Move,
+    /// The sensitive data of the move: sampled mismatches and the seal's password.
+    MoveData,
+    MoveCommand(quorate_mover::MoveCommand),
+    /// A file of the dashboard.
+    File(String),
+}
+
+pub struct Endpoint {
+    /// The method and the path pattern. A trailing "ID" matches any one path segment.
+    pub name: &'static str,
+    /// The required permission, or `None` for a public endpoint.
+    pub permission: Option<Permission>,
+    /// Builds the route from the path segment that matched "ID" and from the query string.
+    parse: fn(&str, &str) -> Result<Route, String>,
+}
+
+const fn endpoint(
+    name: &'static str,
+    permission: Option<Permission>,
+    parse: fn(&str, &str) -> Result<Route, String>,
+) -> Endpoint {
+    Endpoint { name, permission, parse }
+}
+
+/// The built-in endpoints. Doors add their own pages and declare the permissions for them.
+pub const ENDPOINTS: [Endpoint; 23] = [
+    endpoint("GET /healthz", None, |_, _| Ok(Route::Healthz)),
+    endpoint("GET /readyz", None, |_, _| Ok(Route::Readyz)),
+    endpoint("GET /metrics", Some(Permission::View), |_, _| Ok(Route::Metrics)),
+    endpoint("GET /status", Some(Permission::View), |_, _| Ok(Route::Status)),
+    endpoint("GET /cluster", Some(Permission::View), |_, _| Ok(Route::Cluster)),
+    endpoint("GET /hour", Some(Permission::View), |_, query| {
+        let word = |name| {
+            query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
+        };
+        let selector =
+            word("of").zip(word("op")).ok_or("specify the operations, for example of=batch&op=disk")?;
+        Ok(Route::LatencyHistory(selector.0.into(), selector.1.into()))
+    }),
+    endpoint("GET /trace", Some(Permission::View), |_, query| {
+        Ok(Route::Traces(query_param(query, "of").unwrap_or("slowest").to_owned()))
+    }),
+    // The log may contain names of keys and clients.
+    endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
+    endpoint("GET /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Download)),
+    endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| {
+        Ok(Route::Data(name.into(), query.into()))
+    }),
+    // The response contains session ids, and an id can be enough to resume a session.
+    endpoint("GET /connections", Some(Permission::ReadAll), |_, query| {
+        let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
+        Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))
+    }),
+    endpoint("DELETE /connection/ID", Some(Permission::Operate), |id, _| {
+        Ok(Route::Terminate(TerminationTarget::parse_connection(id)?))
+    }),
+    endpoint("DELETE /session/ID", Some(Permission::Operate), |id, _| {
+        Ok(Route::Terminate(TerminationTarget::Session(
+            SessionRef::parse_session(id).ok_or("expected a session id, as shown by /connections")?,
+        )))
+    }),
+    endpoint("DELETE /lease/ID", Some(Permission::Operate), |id, _| {
+        Ok(Route::Terminate(TerminationTarget::Session(
+            SessionRef::parse_lease(id).ok_or("expected a lease id in hexadecimal")?,
+        )))
+    }),
+    // Taking a backup does not require permission to change the cluster.
+    endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Command(AdminRequest::Snapshot))),
+    endpoint("POST /transfer", Some(Permission::Operate), |_, query| {
+        match query_param(query, "to").map(str::parse) {
+            None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
+            Some(Ok(id @ 1..)) => Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id))))),
+            Some(_) => Err("to: a node's id, 1 to 255".into()),
+        }
+    }),
+    endpoint("POST /member", Some(Permission::Operate), |_, query| {
+        Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_plan(query)?)))
+    }),
+    endpoint("POST /member/ID", Some(Permission::Operate), |id, query| {
+        Ok(Route::Command(AdminRequest::ChangeMembers(members::parse_change(id, |name| {
+            query_param(query, name)
+        })?)))
+    }),
+    endpoint("DELETE /member/ID", Some(Permission::Operate), |id, _| {
+        Ok(Route::Command(AdminRequest::ChangeMembers(vec![Step::Remove { id: members::parse_id(id)? }])))
+    }),
+    endpoint("DELETE /plan", Some(Permission::Operate), |_, _| {
+        Ok(Route::Command(AdminRequest::ChangeMembers(Vec::new())))
+    }),
+    endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
+    endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
+    endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
+        Ok(Route::MoveCommand(quorate_mover::MoveCommand::parse(name, query)?))
+    }),
+];
+
+impl Endpoint {
+    fn method_and_path(&self) -> (&'static str, &'static str) {
+        self.name.split_once(' ').expect("a method and a path")
+    }
+}
+
+fn query_param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
+    query
+        .split('&')
+        .filter_map(|pair| pair.split_once('='))
+        .find(|(key, _)| *key == name)
+        .map(|(_, value)| value)
+}
+
+/// The endpoint that matches a request. The caller checks `permission` before `into_route` parses the arguments.
+pub struct RouteMatch<'a> {
+    /// The name in `ENDPOINTS`.
+    pub name: &'static str,
+    pub permission: Option<Permission>,
+    parse: Box<dyn FnOnce() -> Result<Route, String> + 'a>,
+}
+
+impl RouteMatch<'_> {
+    pub fn into_route(self) -> Result<Route, Reply> {
+        (self.parse)().map_err(|error| Reply::error(400, error))
+    }
+}
+
+pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMatch<'a>, Reply> {
+    let path = request.path.trim_end_matches('/');
+    if dashboard::has_file(path) && request.method == "GET" {
+        // The static files need no permission. They reveal nothing about the cluster, and they explain to users why access is
+        // denied.
+        let parse = Box::new(move || Ok(Route::File(path.to_owned())));
+        return Ok(RouteMatch { name: "GET /", permission: None, parse });
+    }
+    for (door, root) in doors.pages() {
+        let Some(page) = path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))
+        else {
+            continue;
+        };
+        let page = page.trim_start_matches('/');
+        let (name, permission) = doors.page_permission(door, page);
+        let parse = Box::new(move || Ok(Route::Page(door, page.to_owned())));
+        return match request.method.as_str() {
+            "GET" => Ok(RouteMatch { name, permission: Some(permission), parse }),
+            _ => Err(Reply::error(405, "these pages are read-only")),
+        };
+    }
+    let (mut is_known_path, mut paths) = (false, Vec::new());
+    for endpoint in &ENDPOINTS {
+        let (method, pattern) = endpoint.method_and_path();
+        let id = match pattern.strip_suffix("ID") {
+            Some(prefix) => path.strip_prefix(prefix).filter(|id| !id.is_empty() && !id.contains('/')),
+            None => (path == pattern).then_some(""),
+        };
+        if let Some(id) = id.filter(|_| method == request.method) {
+            let parse = Box::new(move || (endpoint.parse)(id, &request.query));
+            return Ok(RouteMatch { name: endpoint.name, permission: endpoint.permission, parse });
+        }
+        is_known_path |= id.is_some();
+        paths.push(pattern);
+    }
+    if is_known_path {
+        return Err(Reply::error(405, "this path does not support this method"));
+    }
+    paths.dedup();
+    paths.extend(doors.pages().map(|(_, root)| root));
+    Err(Reply::error(404, format!("here are {}", paths.join(", "))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::http::parse;
+
+    fn describe_route(line: &str) -> String {
+        let text = format!("{line} HTTP/1.1\r\n\r\n");
+        let request = parse(text.as_bytes(), 1000).unwrap().unwrap().0;
+        let config = crate::config::Args::default().check(1).unwrap();
+        let host = crate::start::host(1);
+        let doors = Servers::open(&config.doors, &config.listen, &host).unwrap();
+        match match_route(&request, &doors).and_then(RouteMatch::into_route) {
+            Err(reply) => reply.code.to_string(),
+            Ok(route) => format!("{route:?}"),
+        }
+    }
+
+    #[test]
+    fn paths_are_routed_to_requests() {
+        for (line, expected) in [
+            ("GET /healthz", "Healthz"),
+            ("GET /readyz", "Readyz"),
+            ("HEAD /readyz", "405"),
+            ("GET /metrics?x=1", "Metrics"),
+            ("GET /status/", "Status"),
+            ("GET /commands/", "Page(1, \"\")"),
+            ("GET /commands/mntr", "Page(1, \"mntr\")"),
+            ("POST /commands/mntr", "405"),
+            ("POST /snapshot", "Order(Snapshot)"),
+            ("POST /transfer", "Order(Transfer(None))"),
+            ("POST /transfer?to=3", "Order(Transfer(Some(NodeId(3))))"),
+            ("POST /transfer?to=0", "400"),
+            ("DELETE /member/4", "Order(Members([Remove { id: NodeId(4) }]))"),
+            (
+                "POST /member/4?role=learner&address=127.0.0.1:7403&incarnation=00000000000000ff",
+                "Order(Members([Learner { id: NodeId(4), incarnation: 00000000000000ff, address: \"127.0.0.1:7403\" }]))",
+            ),
+            ("POST /member/4?role=voter", "Order(Members([Voter { id: NodeId(4) }]))"),
+            (
+                "POST /member?add=4=127.0.0.1:7403&remove=1",
+                "Order(Members([Learner { id: NodeId(4), incarnation: 0000000000000000, address: \"127.0.0.1:7403\" }, \
+                 Voter { id: NodeId(4) }, Remove { id: NodeId(1) }]))",
+            ),
+            ("DELETE /plan", "Order(Members([]))"),
+            ("POST /member", "400"),
+            ("POST /member?add=4", "400"),
+            ("POST /member/4", "400"),
+            ("POST /member/4?address=127.0.0.1:7403&incarnation=x", "400"),
+            ("POST /member/x?address=127.0.0.1:1", "400"),
+            ("GET /snapshot", "Download"),
+            ("GET /log", "Log"),
+            ("GET /move", "Move"),
+            ("POST /move/start?again", "MoveOrder(Start { again: true })"),
+            ("POST /move/compare", "400"),
+            ("DELETE /snapshot", "405"),
+            ("POST /status", "405"),
+            ("GET /cluster", "Cluster"),
+            ("GET /trace", "Traces(\"slowest\")"),
+            ("GET /trace?of=last", "Traces(\"last\")"),
+            ("GET /hour?of=toy&op=write", "Hour(\"toy\", \"write\")"),
+            ("GET /hour?of=toy&op=%0a", "400"),
+            ("GET /hour", "400"),
+            ("GET /connections", "Connections(Requests)"),
+            ("GET /connections?by=unread", "Connections(Unread)"),
+            ("GET /connections?by=age", "400"),
+            ("DELETE /session/1f", "End(State(Session(31)))"),
+            ("DELETE /lease/x", "400"),
+            (
+                "DELETE /connection/2-0-5-7",
+                "End(Connection { node: NodeId(2), lane: 0, conn: ConnId { slot: 5, generation: 7 } })",
+            ),
+            ("DELETE /connection/2", "400"),
+            ("GET /data/keys?at=a", "Data(\"keys\", \"at=a\")"),
+            ("GET /", "File(\"\")"),
+            ("GET /?x=1", "File(\"\")"),
+            ("GET /board/main.js", "File(\"/board/main.js\")"),
+            ("POST /", "404"),
+            ("GET /board/../status", "404"),
+        ] {
+            assert_eq!(describe_route(line), expected, "{line}");
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! `BlockingDisk` on real files, for the tools and for recovery before a loop runs.
+
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::sync::Arc;
+
+use quorate_base::ports::{BlockingDisk, DiskFault, File, PageReader};
+use quorate_base::{Block, PAGE};
+
+use crate::dir::{DataDir, disk_fault};
+
+/// The files of one open data directory. All writes fail in a directory that is opened read-only.
+pub struct FileDisk {
+    dir: Arc<DataDir>,
+    /// The most recently used file. One entry suffices because recovery reads each file sequentially.
+    cached_file: Option<(File, std::fs::File)>,
+}
+
+impl FileDisk {
+    pub fn new(dir: Arc<DataDir>) -> FileDisk {
+        FileDisk { dir, cached_file: None }
+    }
+
+    fn handle(&mut self, file: File) -> std::io::Result<&std::fs::File> {
+        if self.cached_file.as_ref().is_none_or(|(name, _)| *name != file) {
+            self.cached_file = Some((file, self.dir.open_file(file)?));
+        }
+        Ok(&self.cached_file.as_ref().expect("set above").1)
+    }
+}
+
+impl BlockingDisk for FileDisk {
+    fn wait_for_prior_writes(&mut self) -> Result<(), DiskFault> {
+        self.dir.wait_for_prior_writes()
+    }
+
+    fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
+        self.dir.list().map_err(|e| disk_fault("listing of the directory", File::Superblock, 0, e))
+    }
+
+    fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        // Direct reads need page-aligned buffers. Most callers have them; for others the bytes are copied.
+        if buf.as_ptr().addr().is_multiple_of(PAGE) && buf.len().is_multiple_of(PAGE) {
+            let result = self.handle(file).and_then(|f| f.read_exact_at(buf, offset));
+            return result.map_err(|e| disk_fault("read", file, offset, e));
+        }
+        let mut pages = quorate_base::BlockMut::zeroed(buf.len().next_multiple_of(PAGE).min(1 << 20));
+        let mut position = offset;
+        for chunk in buf.chunks_mut(1 << 20) {
+            let len = chunk.len().next_multiple_of(PAGE);
+            let buffer = &mut pages.bytes_mut()[..len];
+            let result = self.handle(file).and_then(|f| f.read_exact_at(buffer, position));
+            result.map_err(|e| disk_fault("read", file, position, e))?;
+            chunk.copy_from_slice(&buffer[..chunk.len()]);
+            position += chunk.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
+        let handle = self.handle(file).map_err(|e| disk_fault("open", file, offset, e))?;
+        handle.write_all_at(block.padded(), offset).map_err(|e| disk_fault("write", file, offset, e))
+    }
+
+    fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
+        self.dir.create_unthrottled(file, len)
+    }
+
+    fn remove(&mut self, file: File) -> Result<(), DiskFault> {
+        self.cached_file = self.cached_file.take().filter(|(name, _)| *name != file);
+        self.dir.remove(file)
+    }
+
+    fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
+        Some(self.dir.clone())
+    }
+}
+
+/// If this environment variable is set, a node reads and checks its whole checkpoint before it serves.
+const LOAD_ALL_ENV: &str = "QUORATE_LOAD_ALL";
+
+impl PageReader for DataDir {
+    fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        self.open_file(file)
+            .and_then(|handle| handle.read_exact_at(buf, offset))
+            .map_err(|e| disk_fault("read", file, offset, e))
+    }
+
+    fn needs_full_check(&self) -> bool {
+        std::env::var_os(LOAD_ALL_ENV).is_some()
+    }
+
+    /// Re-executes the binary. The process keeps its pid, so a supervisor does not notice. For peers and for recovery, the
+    /// restart is equivalent to a crash.
+    fn restart(&self, reason: &str) {
+        tracing::error!(
+            "{reason}; starting again, to load an older checkpoint or to fetch the state from a peer"
+        );
+        crate::threads::unpin();
+        let failure = crate::memory::reexec_command().env(LOAD_ALL_ENV, "1").exec();
+        tracing::error!(
+            "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in its environment"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use quorate_base::Index;
+
+    use super::*;
+    use crate::dir::DirError;
+
+    fn scratch_dir() -> tempfile::TempDir {
+        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR").to_owned() + "/../../target").unwrap()
+    }
+
+    #[test]
+    fn written_data_survives_reopening_the_directory() {
+        let temp_dir = scratch_dir();
+        let path = temp_dir.path().join("data");
+        let block = Block::from_slice(&[9; 5000]);
+        {
+            let mut disk = FileDisk::new(Arc::new(DataDir::open(&path).unwrap()));
+            assert_eq!(disk.files().unwrap(), []);
+            disk.create(File::Superblock, 8192).unwrap();
+            disk.create(File::Segment(3), 3 << 20).unwrap();
+            disk.create(File::Snapshot(Index(5)), 4096).unwrap();
+            disk.write(File::Segment(3), (1 << 20) - 4096, &block).unwrap();
+            disk.remove(File::Snapshot(Index(5))).unwrap();
+        }
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
+        std::fs::write(path.join("segment-00004.new"), b"half").unwrap();
+        let mut disk = FileDisk::new(Arc::new(DataDir::open(&path).unwrap()));
+        assert_eq!(disk.files().unwrap(), [(File::Superblock, 8192), (File::Segment(3), 3 << 20)]);
+        let mut contents = vec![1; 3 << 20];
+        disk.read(File::Segment(3), 0, &mut contents).unwrap();
+        let (before, rest) = contents.split_at((1 << 20) - 4096);
+        assert!(
+            before.iter().all(|&b| b == 0)
+                && rest[..5000] == [9; 5000]
+                && rest[5000..].iter().all(|&b| b == 0)
+        );
+        assert!(!path.join("segment-00004.new").exists());
+    }
+
+    #[test]
+    fn file_system_errors_are_reported() {
+        let temp_dir = scratch_dir();
+        let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
+        let mut disk = FileDisk::new(dir.clone());
+        disk.create(File::Segment(0), 8192).unwrap();
+        assert!(disk.create(File::Segment(0), 8192).unwrap_err().reason.contains("exists"));
+        assert_eq!(disk.read(File::Segment(0), 4096, &mut [0; 8192]).unwrap_err().operation, "read");
+        assert_eq!(disk.read(File::Superblock, 0, &mut [0; 4096]).unwrap_err().file, File::Superblock);
+
+        let Err(DirError::InUse { pid, .. }) = DataDir::open(temp_dir.path()) else { panic!("opened twice") };
+        assert_eq!(pid, std::process::id().to_string());
+        assert!(matches!(DataDir::open_read_only(temp_dir.path()), Err(DirError::InUse { .. })));
+        drop((disk, dir));
+        let mut read_only = FileDisk::new(Arc::new(DataDir::open_read_only(temp_dir.path()).unwrap()));
+        assert_eq!(read_only.files().unwrap(), [(File::Segment(0), 8192)]);
+        assert!(read_only.write(File::Segment(0), 0, &Block::from_slice(&[1])).is_err());
+        assert!(
+            read_only.remove(File::Segment(0)).is_err() && read_only.create(File::Superblock, 4096).is_err()
+        );
+    }
+}

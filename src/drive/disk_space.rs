@@ -1,0 +1,135 @@
+//! Measures the disk limit of a data directory, which is the smaller of the configured limit and the space available on the file
+//! system. The measurement repeats every few seconds, because other programs use the file system too.
+
+use std::ffi::CString;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::ports::BlockingDisk;
+use quorate_journal::{DiskSpace, LimitTooSmall, Params, superblock};
+use quorate_pipeline::volume::VolumeStats;
+
+use crate::config::Config;
+use crate::start::StartError;
+
+/// Bounds for the space reserved for other programs and the file system itself, which is 1/32 of the file system's size.
+const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;
+
+/// Time between two measurements.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Divides the available space evenly among `nodes` data directories under `dir`.
+pub fn space_per_node(dir: &Path, nodes: u64) -> io::Result<u64> {
+    let used = std::fs::read_dir(dir)?.flatten().map(|node| used_bytes(&node.path()));
+    Ok(available_bytes(dir, used.sum())? / nodes)
+}
+
+/// Returns `used` plus the free space of the file system, minus the reserve.
+fn available_bytes(dir: &Path, used: u64) -> io::Result<u64> {
+    let path = CString::new(dir.as_os_str().as_bytes())?;
+    // SAFETY: all zeros are a valid `statvfs`, which the call fills; the path ends with a zero byte.
+    let stat = unsafe {
+        let mut stat: libc::statvfs = std::mem::zeroed();
+        if libc::statvfs(path.as_ptr(), &mut stat) != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        stat
+    };
+    let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+    Ok((free + used).saturating_sub((total / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())))
+}
+
+/// Returns the space allocated to the node's own files. Other files in the directory are not counted.
+fn used_bytes(dir: &Path) -> u64 {
+    let node_file = |name: &[u8]| {
+        ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"]
+            .iter()
+            .any(|node_file| name.starts_with(node_file.as_bytes()))
+    };
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = files.filter(|file| node_file(file.file_name().as_bytes()));
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
+}
+
+/// Returns the directory's disk limit and its current usage, in bytes.
+pub fn measure(dir: &Path, configured: Option<u64>) -> io::Result<(u64, u64)> {
+    let used = used_bytes(dir);
+    let available = available_bytes(dir, used)?;
+    Ok((configured.unwrap_or(u64::MAX).min(available), used))
+}
+
+/// Returns the `DiskSpace` of a directory that is about to be formatted.
+pub fn for_new_directory(config: &Config) -> Result<DiskSpace, StartError> {
+    let (limit, _) =
+        measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
+    DiskSpace::for_new_directory(limit).map_err(|error| too_small_error(config, limit, error))
+}
+
+/// Returns the `DiskSpace` of an existing directory. A node starts even if its file system is full. Only a configured limit can
+/// be too small.
+pub fn for_existing_directory(
+    config: &Config,
+    disk: &mut impl BlockingDisk,
+) -> Result<DiskSpace, StartError> {
+    let (limit, _) =
+        measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
+    // A directory without a superblock fails to open later, with its own error.
+    let segment_bytes = superblock::choose_newest(&superblock::read(disk))
+        .map_or(default_segment_bytes(), |superblock| superblock.segment_bytes);
+    let min_limit = DiskSpace::min_disk_limit(segment_bytes);
+    if let Some(configured) = config.disk_limit.filter(|configured| *configured < min_limit) {
+        return Err(too_small_error(config, configured, LimitTooSmall { required_bytes: min_limit }));
+    }
+    DiskSpace::new(limit.max(min_limit), segment_bytes).map_err(|error| too_small_error(config, limit, error))
+}
+
+/// Starts a thread that periodically updates the disk limit, the disk usage and the state size limits in `volume`.
+pub fn watch(config: &Config, params: Params, volume: Arc<VolumeStats>) -> io::Result<()> {
+    let (dir, configured) = (config.data_dir.clone(), config.disk_limit);
+    let refresh = move || {
+        // On failure, keep the previous measurement.
+        let Ok((limit, used)) = measure(&dir, configured) else { return };
+        volume.disk_limit.set(limit);
+        volume.used_bytes.set(used);
+        volume.state_limit.set(DiskSpace::state_limit_for(limit, &params));
+        volume.sole_voter_state_limit.set(DiskSpace::single_node_state_limit(
+            limit,
+            &params,
+            volume.checkpoints.memory_budget_bytes.read(),
+        ));
+    };
+    refresh();
+    std::thread::Builder::new().name("room".into()).spawn(move || {
+        loop {
+            std::thread::sleep(MEASURE_INTERVAL);
+            refresh();
+            crate::budget::decay_peak();
+        }
+    })?;
+    Ok(())
+}
+
+fn default_segment_bytes() -> u64 {
+    Params::default().segment_bytes
+}
+
+pub fn measure_error(config: &Config, error: io::Error) -> StartError {
+    StartError::FreeSpace { dir: config.data_dir.display().to_string(), error }
+}
+
+fn too_small_error(
+    config: &Config,
+    available: u64,
+    LimitTooSmall { required_bytes: required }: LimitTooSmall,
+) -> StartError {
+    let (available, required) = (available >> 20, required.div_ceil(1 << 20));
+    StartError::DiskTooSmall {
+        dir: config.data_dir.display().to_string(),
+        available_mib: available,
+        required_mib: required,
+    }
+}

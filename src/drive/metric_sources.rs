@@ -1,0 +1,185 @@
+//! The sources of `/metrics` for each event loop, channel, stage and edge. The admin thread reads them.
+
+use std::sync::Arc;
+
+use quorate_doors::{NodeMetrics, Totals};
+use quorate_observe::{Counter, Kind, LoopCounters, MetricsWriter, SharedHistogram};
+use quorate_pipeline::account::MemoryAccount;
+use quorate_pipeline::channel::DepthFn;
+use quorate_pipeline::edge::{Counters, Edge, OpLatency};
+use quorate_pipeline::order::Order;
+use quorate_pipeline::peer::Peers;
+
+use crate::admin::{LatencySource, LatencyTrackers, MetricsSource};
+use crate::start::files_max;
+
+pub fn loop_metrics(name: String, counters: Arc<LoopCounters>) -> MetricsSource {
+    Box::new(move |writer: &mut MetricsWriter| {
+        counters.all().for_each(|metric| writer.metric("loop", metric, &[("loop", &name)]));
+    })
+}
+
+/// Latencies of clients' operations, and the counters of an edge: connections, permits, buffers.
+pub fn edge_metrics(edge_index: usize, edge: &Edge) -> MetricsSource {
+    let (edge_index, counters, latencies) = (edge_index.to_string(), edge.counters(), edge.latencies());
+    Box::new(move |writer: &mut MetricsWriter| {
+        counters.all().for_each(|metric| writer.metric("edge", metric, &[("lane", &edge_index)]));
+        let help = "From a request's arrival to its reply, as the edge sees it.";
+        for OpLatency { door, op, latency } in latencies.iter().filter(|entry| entry.latency.count() > 0) {
+            writer.latency("request", help, &[("op", op), ("door", door), ("lane", &edge_index)], latency);
+        }
+    })
+}
+
+pub fn memory_metrics(account: Arc<MemoryAccount>) -> MetricsSource {
+    Box::new(move |writer: &mut MetricsWriter| {
+        let help = "Memory that clients make this node hold.";
+        for (holder, bytes) in account.usage_by_category() {
+            writer.gauge("client_memory_bytes", help, &[("holder", holder)], bytes);
+        }
+        writer.gauge(
+            "client_memory_limit_bytes",
+            "The part of --memory that clients may use.",
+            &[],
+            account.limit(),
+        );
+    })
+}
+
+pub fn order_metrics(order: &Order) -> MetricsSource {
+    let latencies: [(&str, SharedHistogram); 3] = order.latencies();
+    Box::new(move |writer: &mut MetricsWriter| {
+        let help =
+            "Time that a batch waits for the leader's commit, this node's disk and this node's apply stage.";
+        latencies
+            .iter()
+            .for_each(|(stage, latency)| writer.latency("stage", help, &[("stage", stage)], latency));
+    })
+}
+
+/// Groups the request latencies of all edges by door and operation, and adds the stage latencies, for the dashboard.
+pub fn latency_trackers(op_latencies: Vec<OpLatency>, order: &Order) -> LatencyTrackers {
+    let mut doors: Vec<LatencySource> = Vec::new();
+    for OpLatency { door, op, latency } in op_latencies {
+        match doors.iter_mut().find(|source| source.key == (door, op)) {
+            Some(source) => source.histograms.push(latency),
+            None => doors.push(LatencySource { key: (door, op), histograms: vec![latency] }),
+        }
+    }
+    let stages = order
+        .latencies()
+        .map(|(stage, latency)| LatencySource { key: ("batch", stage), histograms: vec![latency] });
+    LatencyTrackers::new(doors, stages.into())
+}
+
+pub fn peer_metrics(peers: &Peers) -> MetricsSource {
+    let counters = peers.counters();
+    Box::new(move |writer: &mut MetricsWriter| {
+        counters.all().for_each(|metric| writer.metric("peer", metric, &[]))
+    })
+}
+
+pub fn channel_metrics(channels: Vec<(String, DepthFn)>) -> MetricsSource {
+    Box::new(move |writer: &mut MetricsWriter| {
+        for (name, depth) in &channels {
+            let (len, capacity) = depth();
+            writer.gauge("lane_parcels", "Parcels that wait in a lane.", &[("lane", name)], len);
+            writer.gauge("lane_parcels_max", "Capacity of a lane, in parcels.", &[("lane", name)], capacity);
+        }
+    })
+}
+
+/// Returns the node metrics that doors export under their protocols' own metric names.
+pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> NodeMetrics {
+    let ([_, (_, disk), (_, apply)], cluster) = (order.latencies(), order.replica().cluster());
+    let volume = order.volume();
+    let (round_trips, traffic, checkpoints) =
+        (peers.stats.round_trips(), peers.stats.traffic.clone(), volume.checkpoint_times.clone());
+    let totals = move || {
+        let sum = |counter: fn(&Counters) -> &Counter| edges.iter().map(|edge| counter(edge).read()).sum();
+        Totals {
+            writes_pending: sum(|edge| &edge.writes_pending),
+            writes_unknown: sum(|edge| &edge.writes_unknown),
+            reads_failed: sum(|edge| &edge.reads_failed),
+            disk_bytes: volume.log_bytes.read(),
+            is_receiving_state: volume.is_receiving.read() == 1,
+        }
+    };
+    NodeMetrics {
+        process: write_process_metrics,
+        disk_latency: disk,
+        apply_latency: apply,
+        round_trips,
+        traffic,
+        checkpoints,
+        cluster,
+        totals: Box::new(totals),
+    }
+}
+
+pub fn process_metrics() -> MetricsSource {
+    Box::new(write_process_metrics)
+}
+
+/// Writes the memory, CPU, network and file metrics of the process, under the standard Prometheus names.
+fn write_process_metrics(text: &mut MetricsWriter) {
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+    let stat = read("stat");
+    let fields: Vec<u64> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split(' ')
+        .map(|field| field.parse().unwrap_or(0))
+        .collect();
+    let field = |index: usize| fields.get(index).copied().unwrap_or(0);
+    // Counting from the end of the process name, field 1 is the state, 12 and 13 are the user and system ticks, 20 is the start
+    // time, 21 the virtual size and 22 the resident pages.
+    let resident = field(22) * quorate_base::PAGE as u64;
+    text.unprefixed_gauge("process_resident_memory_bytes", "Resident memory of the process.", resident);
+    let cpu_seconds = (field(12) + field(13)) as f64 / 100.0;
+    text.unprefixed(
+        Kind::Total,
+        "process_cpu_seconds_total",
+        "Processor time that the process has used.",
+        &[],
+        cpu_seconds,
+    );
+    text.unprefixed_gauge("process_virtual_memory_bytes", "Address space of the process.", field(21));
+    let address_space_limit = rustix::process::getrlimit(rustix::process::Resource::As).current;
+    text.unprefixed_gauge(
+        "process_virtual_memory_max_bytes",
+        "Limit of that address space.",
+        address_space_limit.unwrap_or(u64::MAX),
+    );
+    let number_after = |text: &str, name: &str| {
+        text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok())
+    };
+    let boot = number_after(&read("../stat"), "btime").unwrap_or_default();
+    text.unprefixed_gauge(
+        "process_start_time_seconds",
+        "When the process started, since 1970.",
+        boot + field(20) as f64 / 100.0,
+    );
+    let network = read("net/netstat");
+    let mut lines = network.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
+    for (name, value) in lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten()) {
+        if let Some((_, direction)) =
+            [("InOctets", "receive"), ("OutOctets", "transmit")].iter().find(|entry| entry.0 == name)
+        {
+            let help = "Traffic of the process' network namespace.";
+            text.unprefixed(
+                Kind::Total,
+                &format!("process_network_{direction}_bytes_total"),
+                help,
+                &[],
+                value,
+            );
+        }
+    }
+    let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+    text.unprefixed_gauge("process_open_fds", "Files and sockets that the process has open.", files);
+    text.unprefixed_gauge("process_max_fds", "Limit of open files and sockets.", files_max());
+    text.unprefixed_gauge("os_fd_used", "The same as process_open_fds.", files);
+    text.unprefixed_gauge("os_fd_limit", "The same as process_max_fds.", files_max());
+}

@@ -1,0 +1,67 @@
+//! Sends a one-off query to another node's peer port, outside the regular links between members. See `pipeline::peer::PeerQuery`.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_base::NodeId;
+use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
+use quorate_tls::Socket;
+use rustls::ClientConfig;
+
+/// The maximum size of a response, in bytes.
+const RESPONSE_MAX: usize = 16 << 20;
+
+/// The node to query, and the credentials to present to it.
+pub struct QueryTarget<'a> {
+    pub address: SocketAddr,
+    /// The host name that the node's certificate must contain, if `tls` verifies names.
+    pub host: &'a str,
+    pub tls: Option<&'a Arc<ClientConfig>>,
+    pub secrets: Option<&'a Secrets>,
+    /// The id of the contacted member. This field and `key`, the key of the local data directory, are used only by page queries.
+    pub node: NodeId,
+    pub key: Option<&'a DirKey>,
+}
+
+/// Sends `query` and returns the response. `timeout` applies separately to the connect and to each read and write.
+pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration) -> io::Result<Vec<u8>> {
+    let stream = TcpStream::connect_timeout(&target.address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    let mut socket = Socket::new(stream, target.host, target.tls)?;
+    socket.write_all(&query.encode())?;
+    let (mut received, mut buf) = (Vec::new(), [0; 4096]);
+    loop {
+        let count = socket.read(&mut buf)?;
+        received.extend_from_slice(&buf[..count]);
+        if let Some(challenge) = received.strip_prefix(CHALLENGE_PREFIX).filter(|_| count > 0) {
+            let Some(challenge) = challenge.first_chunk() else { continue };
+            if target.secrets.is_none() && *query == PeerQuery::Members {
+                let message = "it requires the cluster's secret: name its file as peer-secret";
+                return Err(io::Error::other(message));
+            }
+            socket.write_all(&query.challenge_response(
+                target.node,
+                challenge,
+                target.secrets,
+                target.key,
+            ))?;
+            received.clear();
+            continue;
+        }
+        match decode_response(&received).map_err(io::Error::other)? {
+            Some(response) => return Ok(response.to_vec()),
+            None if count == 0 => {
+                return Err(io::Error::other(
+                    "it closed the connection; check the certificates, or the secret",
+                ));
+            }
+            None if received.len() > RESPONSE_MAX => {
+                return Err(io::Error::other("its response is too long"));
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,631 @@
+//! TLS between the sockets and a stage group. The stage group receives plaintext, and sees a connection only after the handshake.
+//! The layer works with every I/O backend. Connections without TLS pass through unchanged.
+
+use std::collections::VecDeque;
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
+use std::sync::Arc;
+
+use quorate_base::ports::{CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
+use quorate_base::{ANYBODY, Block, ConnId, Identity, Nanos, checksum};
+use quorate_doors::{Budget, Charge};
+use quorate_observe::{Audit, AuditEvent, LoopCounters, Throttle};
+use quorate_pipeline::stage_group::{Ports, StageGroup};
+use quorate_pipeline::unauthenticated::UnauthenticatedPeers;
+use quorate_tls as tls;
+use rustls::{ClientConnection, Connection, ServerConnection};
+
+use crate::keys::KeyRing;
+use crate::{door_name, memory};
+
+/// The timeout for a handshake, and for flushing a connection that is closing. Using one timeout for both keeps `deadlines`
+/// sorted.
+const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
+
+/// An estimate for an idle session: its keys, its smallest input buffer, and a spare output buffer.
+const SESSION_BYTES: usize = 12 << 10;
+/// The largest output buffer that a client's connection keeps between sends.
+const SPARE_MAX: usize = 2 << 10;
+/// The most input that rustls buffers.
+const INPUT_MAX: usize = 64 << 10;
+
+/// Wraps a stage group and adds TLS if keys are configured.
+pub struct TlsLayer<S> {
+    stage_group: S,
+    tls: Option<Box<TlsState>>,
+}
+
+impl<S> TlsLayer<S> {
+    pub fn new(
+        stage_group: S,
+        keys: Option<Arc<KeyRing>>,
+        counters: Arc<LoopCounters>,
+        budget: Budget,
+    ) -> TlsLayer<S> {
+        let tls = keys.map(|keys| {
+            let (connections, plaintext) = (Vec::new(), Vec::new());
+            let (unauthenticated, throttle) = (UnauthenticatedPeers::default(), Throttle::default());
+            let (deadlines, audit) = (VecDeque::new(), Audit::default());
+            let keys_version = keys.version();
+            Box::new(TlsState {
+                keys,
+                keys_version,
+                counters,
+                connections,
+                deadlines,
+                unauthenticated,
+                throttle,
+                plaintext,
+                audit,
+                budget,
+                eviction_cursor: 0,
+            })
+        });
+        TlsLayer { stage_group, tls }
+    }
+
+    pub fn into_inner(self) -> S {
+        self.stage_group
+    }
+}
+
+struct TlsState {
+    keys: Arc<KeyRing>,
+    /// The version of the key ring at the last check for revoked peer certificates.
+    keys_version: u64,
+    counters: Arc<LoopCounters>,
+    /// Indexed by connection slot.
+    connections: Vec<Option<Box<TlsConn>>>,
+    /// The deadlines of handshakes and of closing connections, earliest first.
+    deadlines: VecDeque<(Nanos, ConnId)>,
+    /// Connections on the peer port that have not completed the handshake yet.
+    unauthenticated: UnauthenticatedPeers,
+    /// Rate-limits warnings, keyed by remote address and hash of the reason.
+    throttle: Throttle<(IpAddr, u64)>,
+    /// Reusable buffer for the decrypted bytes that are passed to the stage group.
+    plaintext: Vec<u8>,
+    audit: Audit,
+    /// The memory for clients that the station does not know, and so cannot count.
+    budget: Budget,
+    /// So many entries at the front of `due` have no charge that `TlsLayer::charge` could free.
+    eviction_cursor: usize,
+}
+
+struct TlsConn {
+    conn: ConnId,
+    session: Connection,
+    state: ConnState,
+    /// The connection was dialled, or accepted on the peer port, so the remote end is a member or claims to be one.
+    is_peer: bool,
+    /// The stage group's send buffer. Its content has been copied into the session. The buffer is returned once that content has
+    /// been sent.
+    pending_buffer: Option<Vec<u8>>,
+    /// The send in flight includes the end of `pending_buffer`.
+    is_sending_pending: bool,
+    is_sending: bool,
+    /// The ciphertext buffer, kept for reuse between sends.
+    spare_buffer: Vec<u8>,
+    /// The bytes received since the last plaintext, and their maximum. rustls does not tell the size of its input buffer.
+    incomplete_bytes: usize,
+    incomplete_bytes_max: usize,
+    /// Set for a client that is not `Open`.
+    charge: Option<Charge>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ConnState {
+    /// An inbound handshake is in progress. The stage group has not seen the connection yet.
+    Accepted {
+        listener: Listener,
+        from: SocketAddr,
+    },
+    Dialled {
+        token: u64,
+    },
+    Open,
+    /// The stage group has closed the connection, and the remaining output is being sent.
+    Closing,
+}
+
+/// The ports that the stage group uses. They encrypt the data sent on TLS connections.
+struct TlsPorts<'a, P> {
+    now: Nanos,
+    ports: &'a mut P,
+    tls: Option<&'a mut TlsState>,
+}
+
+impl<S: StageGroup> TlsLayer<S> {
+    /// Passes an event to the stage group.
+    fn dispatch<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
+        let mut tls_ports = TlsPorts { now, ports, tls: self.tls.as_deref_mut() };
+        self.stage_group.on_net(now, event, &mut tls_ports);
+    }
+
+    fn is_tls(&self, conn: ConnId) -> bool {
+        let conn_in_slot =
+            |tls: &TlsState| tls.connections.get(conn.slot as usize)?.as_ref().map(|tls_conn| tls_conn.conn);
+        self.tls.as_deref().and_then(conn_in_slot) == Some(conn)
+    }
+
+    fn on_ciphertext<P: Ports>(&mut self, now: Nanos, conn: ConnId, mut bytes: &[u8], ports: &mut P) {
+        while !bytes.is_empty() {
+            let Some(tls) = self.tls.as_deref_mut() else { return };
+            let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
+            let offered = bytes.len();
+            let consumed = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
+            if matches!(consumed, Ok(0)) {
+                // The session consumes no input after close_notify, so this loop would never end.
+                return self.fail(now, conn, "it sent data after it had closed the TLS session", ports);
+            }
+            let processed = consumed.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
+            if let Err(error) = processed {
+                let error = error
+                    .map_or("the TLS receive buffer is full".into(), |error| tls::describe_error(&error));
+                return self.fail(now, conn, &error, ports);
+            }
+            let has_plaintext = processed.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
+            tls_conn.incomplete_bytes =
+                if has_plaintext { 0 } else { tls_conn.incomplete_bytes + offered - bytes.len() };
+            let has_grown = tls_conn.incomplete_bytes > tls_conn.incomplete_bytes_max && !tls_conn.is_peer;
+            tls_conn.incomplete_bytes_max = tls_conn.incomplete_bytes_max.max(tls_conn.incomplete_bytes);
+            let state = tls_conn.state;
+            let handshake_done = tls_conn.state.is_handshaking() && !tls_conn.session.is_handshaking();
+            tls_conn.flush(ports);
+            if handshake_done {
+                let is_verified = !tls_conn.is_peer || tls.keys.current().trust.is_some();
+                let identity = tls::identity(tls_conn.session.peer_certificates().filter(|_| is_verified));
+                (tls_conn.state, tls_conn.charge, tls_conn.incomplete_bytes) = (ConnState::Open, None, 0);
+                tls.unauthenticated.remove(conn);
+                tls.counters.handshakes.add(1);
+                self.on_handshake_done(now, conn, state, identity, ports);
+            } else if has_grown && state == ConnState::Open {
+                self.dispatch(now, NetEvent::Bytes { conn, bytes: &[] }, ports);
+            } else if has_grown {
+                self.charge(now, conn, ports);
+            }
+            self.deliver_plaintext(now, conn, ports);
+        }
+    }
+
+    /// Charges a client's session to the budget. Closes the oldest such sessions of this loop until it fits.
+    fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
+        while let Some(tls) = self.tls.as_deref_mut()
+            && find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
+        {
+            let oldest = tls.deadlines.iter().skip(tls.eviction_cursor).map(|(_, conn)| *conn).find(|conn| {
+                tls.eviction_cursor += 1;
+                find_conn(&mut tls.connections, *conn).is_some_and(|tls_conn| tls_conn.charge.is_some())
+            });
+            self.fail(now, oldest.unwrap_or(conn), "handshakes have used up their part of --memory", ports);
+        }
+    }
+
+    fn on_handshake_done<P: Ports>(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        state: ConnState,
+        identity: Option<Arc<Identity>>,
+        ports: &mut P,
+    ) {
+        match state {
+            ConnState::Accepted { listener, from } => {
+                self.dispatch(now, NetEvent::Accepted { conn, listener, from, identity }, ports)
+            }
+            ConnState::Dialled { token } => {
+                self.dispatch(now, NetEvent::Dialled { token, conn, identity }, ports)
+            }
+            ConnState::Open | ConnState::Closing => unreachable!("a handshake completes only once"),
+        }
+    }
+
+    /// Passes decrypted bytes to the stage group.
+    fn deliver_plaintext<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
+        let Some(tls) = self.tls.as_deref_mut() else { return };
+        let Some(tls_conn) =
+            find_conn(&mut tls.connections, conn).filter(|tls_conn| tls_conn.state == ConnState::Open)
+        else {
+            return;
+        };
+        let mut plaintext = std::mem::take(&mut tls.plaintext);
+        plaintext.clear();
+        // The read stops at `WouldBlock` or at the peer's close_notify. In the second case the peer closes its socket next.
+        let _ = tls_conn.session.reader().read_to_end(&mut plaintext);
+        if !plaintext.is_empty() {
+            self.dispatch(now, NetEvent::Bytes { conn, bytes: &plaintext }, ports);
+        }
+        if let Some(tls) = &mut self.tls {
+            tls.plaintext = plaintext;
+        }
+    }
+
+    /// Sends any pending alert and closes the connection. Notifies the stage group if the connection was open or being dialled.
+    fn fail<P: Ports>(&mut self, now: Nanos, conn: ConnId, reason: &str, ports: &mut P) {
+        let Some(tls) = self.tls.as_deref_mut() else { return };
+        let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
+        tls_conn.flush(ports);
+        let state = tls_conn.state;
+        tls.connections[conn.slot as usize] = None;
+        ports.close(conn);
+        if state.is_handshaking() {
+            tls.counters.handshakes_failed.add(1);
+        }
+        tls.unauthenticated.remove(conn);
+        match state {
+            ConnState::Accepted { listener: Listener::PEERS, from } => {
+                if let Some(suppressed) =
+                    tls.throttle.record(now, "unproven", (from.ip(), checksum::hash64(reason.as_bytes())))
+                {
+                    tracing::warn!(%from, reason, suppressed, "a peer failed to authenticate");
+                }
+            }
+            ConnState::Accepted { listener, from } => {
+                let event =
+                    AuditEvent { door: door_name(listener), user: ANYBODY, from, action: "TLS handshake" };
+                tls.audit.log_denial(now, (event.door, b""), from, || event.denial_line(reason));
+            }
+            ConnState::Dialled { token } => {
+                if let Some(suppressed) =
+                    tls.throttle.record(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0))
+                {
+                    tracing::warn!(reason, suppressed, "the TLS handshake with a dialled peer failed");
+                }
+                self.dispatch(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, ports);
+            }
+            ConnState::Open => {
+                self.dispatch(now, NetEvent::Closed { conn, reason: CloseReason::Broken }, ports)
+            }
+            ConnState::Closing => {}
+        }
+    }
+
+    fn on_ciphertext_sent<P: Ports>(&mut self, now: Nanos, conn: ConnId, buffer: Vec<u8>, ports: &mut P) {
+        let Some(tls) = self.tls.as_deref_mut() else { return };
+        let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
+        tls_conn.is_sending = false;
+        if tls_conn.is_peer || buffer.capacity() <= SPARE_MAX {
+            tls_conn.spare_buffer = buffer;
+        }
+        let pending_buffer = if std::mem::take(&mut tls_conn.is_sending_pending) {
+            tls_conn.pending_buffer.take()
+        } else {
+            None
+        };
+        tls_conn.flush(ports);
+        if tls_conn.state == ConnState::Closing && !tls_conn.is_sending {
+            tls.connections[conn.slot as usize] = None;
+            return ports.close(conn);
+        }
+        if let Some(mut buffer) = pending_buffer.filter(|_| tls_conn.state == ConnState::Open) {
+            buffer.clear();
+            self.dispatch(now, NetEvent::Sent { conn, buffer }, ports);
+        }
+    }
+
+    fn on_closed<P: Ports>(&mut self, now: Nanos, conn: ConnId, reason: CloseReason, ports: &mut P) {
+        let Some(tls) = self.tls.as_deref_mut() else { return };
+        let Some(state) = find_conn(&mut tls.connections, conn).map(|tls_conn| tls_conn.state) else {
+            return;
+        };
+        tls.unauthenticated.remove(conn);
+        tls.connections[conn.slot as usize] = None;
+        if state.is_handshaking() {
+            tls.counters.handshakes_failed.add(1);
+        }
+        match state {
+            ConnState::Open => self.dispatch(now, NetEvent::Closed { conn, reason }, ports),
+            // The peer accepted the TCP connection, so its process is alive and the reason must not be `Refused`.
+            ConnState::Dialled { token } => {
+                self.dispatch(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, ports);
+            }
+            ConnState::Accepted { .. } | ConnState::Closing => {}
+        }
+    }
+
+    /// After a reload of the keys, closes the connections of peers whose certificates are now revoked.
+    fn close_revoked<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+        let Some(tls) = self.tls.as_deref_mut().filter(|tls| tls.keys.version() != tls.keys_version) else {
+            return;
+        };
+        tls.keys_version = tls.keys.version();
+        let Some(trust) = tls.keys.current().trust.clone() else { return };
+        let peers = tls
+            .connections
+            .iter()
+            .flatten()
+            .filter(|tls_conn| tls_conn.is_peer && tls_conn.state == ConnState::Open);
+        let revoked = peers.filter(|tls_conn| {
+            tls_conn.session.peer_certificates().is_some_and(|chain| trust.is_revoked(chain))
+        });
+        for conn in revoked.map(|tls_conn| tls_conn.conn).collect::<Vec<_>>() {
+            tracing::warn!("closing a link to a peer: its certificate has been revoked");
+            self.fail(now, conn, "its certificate has been revoked", ports);
+        }
+    }
+
+    /// Closes connections whose handshake or shutdown has timed out. Returns the next deadline.
+    fn expire_deadlines<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Nanos {
+        while let Some(tls) = self.tls.as_deref_mut() {
+            let Some(&(deadline, conn)) = tls.deadlines.front() else { break };
+            if deadline > now {
+                return deadline;
+            }
+            tls.deadlines.pop_front();
+            tls.eviction_cursor = tls.eviction_cursor.saturating_sub(1);
+            if find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| tls_conn.state != ConnState::Open)
+            {
+                self.fail(now, conn, "the handshake timed out", ports);
+            }
+        }
+        Nanos::MAX
+    }
+}
+
+impl<S: StageGroup> StageGroup for TlsLayer<S> {
+    fn on_net<P: Ports>(&mut self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
+        let Some(tls) = self.tls.as_deref_mut() else {
+            return self.stage_group.on_net(now, event, &mut TlsPorts { now, ports, tls: None });
+        };
+        match event {
+            NetEvent::Accepted { conn, listener, from, .. } => {
+                match tls.keys.current().for_listener(listener) {
+                    None => self.dispatch(now, event, ports),
+                    Some(config) => match ServerConnection::new(config.clone()) {
+                        Ok(session) => {
+                            tls.insert(now, conn, session.into(), ConnState::Accepted { listener, from });
+                            let oldest = if listener == Listener::PEERS {
+                                tls.unauthenticated.admit(now, conn)
+                            } else {
+                                None
+                            };
+                            if let Some(oldest) = oldest {
+                                self.fail(now, oldest, "too many handshakes are pending", ports);
+                            }
+                            self.charge(now, conn, ports);
+                        }
+                        Err(_) => ports.close(conn), // Unexpected: the configuration was validated at startup.
+                    },
+                }
+            }
+            NetEvent::Dialled { token, conn, .. } => match tls.keys.current().outbound.clone() {
+                None => self.dispatch(now, event, ports),
+                // The server name is a placeholder and is not checked. The certificate identifies the node.
+                Some(config) => match ClientConnection::new(config, IpAddr::V4(Ipv4Addr::UNSPECIFIED).into())
+                {
+                    Ok(session) => {
+                        tls.insert(now, conn, session.into(), ConnState::Dialled { token });
+                        find_conn(&mut tls.connections, conn).expect("just seated").flush(ports);
+                    }
+                    Err(_) => ports.close(conn),
+                },
+            },
+            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => {
+                self.on_ciphertext(now, conn, bytes, ports)
+            }
+            NetEvent::Sent { conn, buffer } if self.is_tls(conn) => {
+                self.on_ciphertext_sent(now, conn, buffer, ports);
+            }
+            NetEvent::Closed { conn, reason } if self.is_tls(conn) => {
+                self.on_closed(now, conn, reason, ports)
+            }
+            event => self.dispatch(now, event, ports),
+        }
+    }
+
+    fn on_disk<P: Ports>(&mut self, now: Nanos, event: DiskEvent, ports: &mut P) {
+        self.stage_group.on_disk(now, event, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
+    }
+
+    fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
+        memory::check_heap_growth();
+        if let Some(tls) = &mut self.tls {
+            tls.audit.flush(now);
+        }
+        self.close_revoked(now, ports);
+        let deadline = self.expire_deadlines(now, ports);
+        let turn = self.stage_group.turn(now, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
+        turn.merge(Turn { has_more_work: false, deadline })
+    }
+
+    fn on_wake(&mut self) {
+        self.stage_group.on_wake();
+    }
+
+    fn is_quiet(&mut self) -> bool {
+        self.stage_group.is_quiet()
+    }
+
+    /// Always true with TLS, because a session sends records of its own, which can delay the stage group's output.
+    fn is_blocked_on_send(&self) -> bool {
+        self.tls.is_some() || self.stage_group.is_blocked_on_send()
+    }
+
+    fn describe_work(&self) -> String {
+        self.stage_group.describe_work()
+    }
+
+    fn on_stop(&mut self, now: Nanos) {
+        self.stage_group.on_stop(now);
+    }
+
+    fn is_done(&self) -> bool {
+        self.stage_group.is_done()
+    }
+}
+
+impl TlsState {
+    fn insert(&mut self, now: Nanos, conn: ConnId, mut session: Connection, state: ConnState) {
+        session.set_buffer_limit(None); // The stage group limits its own output.
+        let slot = conn.slot as usize;
+        if self.connections.len() <= slot {
+            self.connections.resize_with(slot + 1, || None);
+        }
+        let is_peer = matches!(
+            state,
+            ConnState::Dialled { .. } | ConnState::Accepted { listener: Listener::PEERS, .. }
+        );
+        let (pending_buffer, spare_buffer) = (None, Vec::new());
+        let tls_conn = TlsConn {
+            conn,
+            session,
+            state,
+            is_peer,
+            pending_buffer,
+            is_sending_pending: false,
+            is_sending: false,
+            spare_buffer,
+            incomplete_bytes: 0,
+            incomplete_bytes_max: 0,
+            charge: None,
+        };
+        self.connections[slot] = Some(Box::new(tls_conn));
+        self.deadlines.push_back((now.plus(HANDSHAKE_TIMEOUT), conn));
+    }
+}
+
+fn find_conn(connections: &mut [Option<Box<TlsConn>>], conn: ConnId) -> Option<&mut TlsConn> {
+    connections.get_mut(conn.slot as usize)?.as_deref_mut().filter(|tls_conn| tls_conn.conn == conn)
+}
+
+impl ConnState {
+    fn is_handshaking(self) -> bool {
+        !matches!(self, ConnState::Open | ConnState::Closing)
+    }
+}
+
+impl TlsConn {
+    /// The input buffer grows by doubling.
+    fn memory_bytes(&self) -> usize {
+        SESSION_BYTES + INPUT_MAX.min(2 * self.incomplete_bytes_max)
+    }
+
+    /// Returns false if the budget has no room for this session and its output. Peers have limits of their own.
+    fn charge_to(&mut self, budget: &Budget) -> bool {
+        let bytes = self.memory_bytes()
+            + self
+                .pending_buffer
+                .as_ref()
+                .map_or(0, |pending_buffer| pending_buffer.capacity() + pending_buffer.len());
+        self.is_peer || self.charge.get_or_insert_with(|| budget.charge()).grow_to(bytes)
+    }
+
+    /// Sends the session's output, unless a send is already in flight.
+    fn flush(&mut self, net: &mut impl Net) {
+        if self.is_sending || !self.session.wants_write() && self.pending_buffer.is_none() {
+            return;
+        }
+        let mut out = std::mem::take(&mut self.spare_buffer);
+        out.clear();
+        // Each record of up to 16 KiB adds a header and a tag.
+        out.reserve_exact(
+            self.pending_buffer
+                .as_ref()
+                .map_or(0, |pending_buffer| pending_buffer.len() + pending_buffer.len() / 512 + 64),
+        );
+        while self.session.wants_write() {
+            self.session.write_tls(&mut out).expect("memory takes all");
+        }
+        (self.is_sending, self.is_sending_pending) = (true, self.pending_buffer.is_some());
+        net.send(self.conn, out);
+    }
+}
+
+impl<P: Ports> Net for TlsPorts<'_, P> {
+    fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
+        let tls_conn = self.tls.as_deref_mut().and_then(|tls| find_conn(&mut tls.connections, conn));
+        let Some(tls_conn) = tls_conn else { return self.ports.send(conn, buffer) };
+        assert!(tls_conn.pending_buffer.is_none(), "a second send before the first came back");
+        tls_conn.session.writer().write_all(&buffer).expect("a session without a limit takes all");
+        tls_conn.pending_buffer = Some(buffer);
+        tls_conn.flush(self.ports);
+    }
+
+    fn tls_bytes(&self, conn: ConnId) -> usize {
+        let tls_conn =
+            self.tls.as_deref().and_then(|tls| tls.connections.get(conn.slot as usize)?.as_deref());
+        tls_conn.filter(|tls_conn| tls_conn.conn == conn).map_or(0, TlsConn::memory_bytes)
+    }
+
+    fn pause(&mut self, conn: ConnId, paused: bool) {
+        self.ports.pause(conn, paused);
+    }
+
+    fn throttle(&mut self, conn: ConnId, paused: bool) {
+        self.ports.throttle(conn, paused);
+    }
+
+    fn mark_authenticated(&mut self, conn: ConnId) {
+        self.ports.mark_authenticated(conn);
+    }
+
+    fn abort(&mut self, conn: ConnId) {
+        if let Some(tls) = self.tls.as_deref_mut()
+            && find_conn(&mut tls.connections, conn).is_some()
+        {
+            tls.connections[conn.slot as usize] = None;
+        }
+        self.ports.abort(conn);
+    }
+
+    fn close(&mut self, conn: ConnId) {
+        let Some(tls) = self.tls.as_deref_mut() else { return self.ports.close(conn) };
+        let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return self.ports.close(conn) };
+        tls_conn.session.send_close_notify();
+        tls_conn.flush(self.ports);
+        if tls_conn.is_sending && tls_conn.charge_to(&tls.budget) {
+            // The socket is closed once the output has been sent or the timeout expires.
+            tls_conn.state = ConnState::Closing;
+            self.ports.pause(conn, false);
+            tls.deadlines.push_back((self.now.plus(HANDSHAKE_TIMEOUT), conn));
+        } else {
+            tls.connections[conn.slot as usize] = None;
+            self.ports.close(conn);
+        }
+    }
+
+    fn submit(&mut self) {
+        self.ports.submit();
+    }
+
+    fn dial(&mut self, token: u64, address: SocketAddr) {
+        self.ports.dial(token, address);
+    }
+
+    /// Datagrams are not encrypted: their protocols have no encryption.
+    fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
+        self.ports.send_datagrams(listener, datagrams);
+    }
+}
+
+impl<P: Ports> Disk for TlsPorts<'_, P> {
+    fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
+        self.ports.write(token, file, offset, block);
+    }
+
+    fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
+        self.ports.read(token, file, offset, len);
+    }
+
+    fn create(&mut self, token: u64, file: File, len: u64) {
+        self.ports.create(token, file, len);
+    }
+
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
+        self.ports.truncate(token, file, len);
+    }
+
+    fn punch_holes(&mut self, token: u64, file: File, ranges: Vec<Range<u64>>) {
+        self.ports.punch_holes(token, file, ranges);
+    }
+
+    fn remove(&mut self, token: u64, file: File) {
+        self.ports.remove(token, file);
+    }
+}
+
+impl<P: Ports> Ports for TlsPorts<'_, P> {
+    fn wall_ms(&self) -> u64 {
+        self.ports.wall_ms()
+    }
+}

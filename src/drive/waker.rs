@@ -1,0 +1,94 @@
+//! Wakes an event loop from any other thread.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, RawFd};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+
+use quorate_pipeline::channel::ChannelWaker;
+
+const AWAKE: u8 = 0;
+const ASLEEP: u8 = 1;
+const NOTIFIED: u8 = 2;
+
+/// The waker of one event loop. Waking costs a system call only if the loop is asleep. A running loop checks `state` before it
+/// sleeps, so no wake-up is lost.
+pub struct LoopWaker {
+    state: AtomicU8,
+    stop_requested: AtomicBool,
+    eventfd: File,
+    /// Used instead of `eventfd` if the loop runs as a task of an async executor.
+    task_waker: Mutex<Option<Waker>>,
+}
+
+impl LoopWaker {
+    pub fn new() -> io::Result<Arc<LoopWaker>> {
+        // SAFETY: eventfd takes no pointers; a returned descriptor has no other owner.
+        let eventfd = unsafe {
+            let fd = libc::eventfd(0, libc::EFD_CLOEXEC);
+            if fd < 0 {
+                return Err(io::Error::last_os_error());
+            }
+            File::from_raw_fd(fd)
+        };
+        Ok(Arc::new(LoopWaker {
+            state: AtomicU8::new(AWAKE),
+            stop_requested: AtomicBool::new(false),
+            eventfd,
+            task_waker: Mutex::new(None),
+        }))
+    }
+
+    /// Requests that the loop stop its stage group.
+    pub fn stop(&self) {
+        self.stop_requested.store(true, Ordering::SeqCst);
+        self.wake();
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stop_requested.load(Ordering::SeqCst)
+    }
+
+    /// The eventfd that the loop waits on while it sleeps. `wake` makes it readable.
+    pub(super) fn fd(&self) -> RawFd {
+        self.eventfd.as_raw_fd()
+    }
+
+    /// Registers the task that the next `wake` wakes.
+    #[cfg(feature = "glommio")]
+    pub(super) fn set_task_waker(&self, task_waker: Waker) {
+        *self.task_waker.lock().expect("the mutex is not poisoned") = Some(task_waker);
+    }
+
+    /// Marks the loop as asleep. Returns false if `wake` was called since `mark_awake`, in which case the loop must poll again
+    /// instead of sleeping.
+    pub(super) fn try_sleep(&self) -> bool {
+        self.state.compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+    }
+
+    /// Marks the loop as awake, and returns whether `wake` was called since the last call. Call this before polling the channels,
+    /// so that any later send makes `try_sleep` fail.
+    pub(super) fn mark_awake(&self) -> bool {
+        self.state.swap(AWAKE, Ordering::SeqCst) == NOTIFIED
+    }
+}
+
+impl AsFd for LoopWaker {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.eventfd.as_fd()
+    }
+}
+
+impl ChannelWaker for LoopWaker {
+    fn wake(&self) {
+        if self.state.swap(NOTIFIED, Ordering::SeqCst) == ASLEEP {
+            if let Some(task_waker) = self.task_waker.lock().expect("the mutex is not poisoned").take() {
+                return task_waker.wake();
+            }
+            let result = (&self.eventfd).write(&1u64.to_ne_bytes());
+            assert!(result.is_ok(), "an eventfd takes 2^64 - 2 rings: {result:?}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Divides a data directory's space between the log and snapshots, which also limits the size of the state. These are pure
+//! functions of the directory's size limit.
+
+use crate::layout::Params;
+
+/// Superblock, lock file, directory entries, and the file system's overhead for each file.
+const OVERHEAD_BYTES: u64 = 2 << 20;
+
+/// Segment sizes, largest first. Small directories get small segments, so that their log can be recycled in steps.
+const SEGMENT_SIZES: [u64; 3] = [32 << 20, 16 << 20, 8 << 20];
+
+/// With fewer segments the log would be full before the next snapshot.
+const SEGMENTS_MIN: u32 = 7;
+
+/// The maximum planned size of the log. A snapshot is taken before the log reaches it.
+const LOG_MAX: u64 = 4 << 30;
+
+/// How far the log may grow beyond its planned size while a large snapshot is written. It is further limited to a tenth of the
+/// space outside the log. With 4 GiB alone, the log filled up before the snapshot finished.
+const LOG_EXTRA_MAX: u64 = 8 << 30;
+
+/// The minimum space for the state, enough for sessions, an empty tree and a few keys.
+const STATE_MIN: u64 = 8 << 20;
+
+/// The sizes planned for a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The maximum number of bytes that the directory may take.
+    pub disk_limit: u64,
+    pub segment_bytes: u64,
+    pub segments_max: u32,
+    /// The maximum size of a snapshot. Two must fit, because the old snapshot is kept while the new one is written. This exceeds
+    /// `state_limit`, because a deletion first makes the state larger.
+    pub snapshot_bytes_max: u64,
+}
+
+/// The disk limit is too small even for an empty node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LimitTooSmall {
+    /// The smallest sufficient limit.
+    pub required_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Plans a directory that is about to be formatted, and chooses its segment size from `disk_limit`.
+    pub fn for_new_directory(disk_limit: u64) -> Result<DiskSpace, LimitTooSmall> {
+        let fits = |size: &&u64| log_share(disk_limit) >= 16 * **size;
+        let size = SEGMENT_SIZES.iter().find(fits).unwrap_or(&SEGMENT_SIZES[SEGMENT_SIZES.len() - 1]);
+        DiskSpace::new(disk_limit, *size)
+    }
+
+    /// Plans a directory that has segments of this size.
+    pub fn new(disk_limit: u64, segment_bytes: u64) -> Result<DiskSpace, LimitTooSmall> {
+        let required_bytes = DiskSpace::min_disk_limit(segment_bytes);
+        if disk_limit < required_bytes {
+            return Err(LimitTooSmall { required_bytes });
+        }
+        let segments_max = (log_share(disk_limit) / segment_bytes).max(u64::from(SEGMENTS_MIN)) as u32;
+        Ok(DiskSpace {
+            disk_limit,
+            segment_bytes,
+            segments_max,
+            snapshot_bytes_max: snapshot_share(disk_limit, u64::from(segments_max) * segment_bytes),
+        })
+    }
+
+    /// Like `state_limit`, for an existing log under a changed `disk_limit`. Returns 0 if no space is left for the state.
+    pub fn state_limit_for(disk_limit: u64, params: &Params) -> u64 {
+        snapshot_share(disk_limit, params.log_bytes()) / 8 * 7
+    }
+
+    /// The state limit of a sole voter that uses checkpoints. Such a node never stores a peer's state beside its own, and one
+    /// checkpoint writes at most `memory_bytes`. The cleaner keeps the used extents below 1.4 times the state.
+    pub fn single_node_state_limit(disk_limit: u64, params: &Params, memory_bytes: u64) -> u64 {
+        let page_file_bytes = disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes()) / 10 * 9;
+        (page_file_bytes.saturating_sub(memory_bytes) / 7 * 5)
+            .max(DiskSpace::state_limit_for(disk_limit, params))
+    }
+
+    /// The smallest disk limit for segments of this size.
+    pub fn min_disk_limit(segment_bytes: u64) -> u64 {
+        OVERHEAD_BYTES + u64::from(SEGMENTS_MIN) * segment_bytes + STATE_MIN * 5 / 2
+    }
+
+    /// The size to which client writes may grow the state. The remaining eighth is for deletions, sessions, and writes that are
+    /// already in flight when the leader starts rejecting writes.
+    pub fn state_limit(&self) -> u64 {
+        self.snapshot_bytes_max / 8 * 7
+    }
+
+    pub fn params(&self) -> Params {
+        let defaults = Params::default();
+        // One slot for each 16 KiB, regardless of the segment size.
+        let header_slots = (self.segment_bytes >> 14) as u32 + 2;
+        let params = Params {
+            segment_bytes: self.segment_bytes,
+            header_slots,
+            segments_max: self.segments_max,
+            ..defaults
+        };
+        // The reserve must hold the batches that are in flight when the log fills up.
+        let reserved_segments =
+            (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
+        let non_log_bytes = self
+            .disk_limit
+            .saturating_sub(OVERHEAD_BYTES + u64::from(self.segments_max) * self.segment_bytes);
+        let extra_segments = ((non_log_bytes / 10).min(LOG_EXTRA_MAX) / self.segment_bytes) as u32;
+        // Preallocate two segments beyond the reserve, so that the log can be recycled even if no further file fits on the disk.
+        Params { reserved_segments, segments: reserved_segments + 2, extra_segments, ..params }
+    }
+}
+
+fn snapshot_share(disk_limit: u64, log_bytes: u64) -> u64 {
+    disk_limit.saturating_sub(OVERHEAD_BYTES + log_bytes) / 5 * 2
+}
+
+fn log_share(disk_limit: u64) -> u64 {
+    (disk_limit.saturating_sub(OVERHEAD_BYTES) / 3).min(LOG_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every plan stays within its limit with two snapshots on disk, and its log can be recycled.
+    #[test]
+    fn plans_of_all_sizes_fit() {
+        let mut disk_limit = 1 << 20;
+        let mut previous_limit = 0;
+        while disk_limit < 1 << 44 {
+            match DiskSpace::for_new_directory(disk_limit) {
+                Err(LimitTooSmall { required_bytes }) => {
+                    assert!(
+                        disk_limit < required_bytes
+                            && required_bytes < 100 << 20
+                            && DiskSpace::for_new_directory(required_bytes).is_ok()
+                    );
+                }
+                Ok(space) => {
+                    let params = space.params();
+                    assert_eq!(params.validate(), Ok(()), "{disk_limit}");
+                    let log_bytes = u64::from(params.files_max()) * params.segment_bytes;
+                    assert!(
+                        log_bytes + 2 * space.snapshot_bytes_max + OVERHEAD_BYTES <= disk_limit,
+                        "{space:?}"
+                    );
+                    assert!(params.segments_max >= params.reserved_segments + 4, "{params:?}");
+                    assert!(
+                        space.state_limit() >= STATE_MIN / 8 * 7
+                            && space.state_limit() < space.snapshot_bytes_max
+                    );
+                    assert!(
+                        space.state_limit() + space.state_limit() / 4 >= previous_limit,
+                        "more room, less state: {space:?}"
+                    );
+                    previous_limit = space.state_limit();
+                }
+            }
+            disk_limit += disk_limit / 37 + 4096;
+        }
+        assert!(previous_limit > 1 << 40);
+    }
+
+    #[test]
+    fn large_disk_uses_defaults_and_existing_directory_keeps_segment_size() {
+        let space = DiskSpace::for_new_directory(1 << 40).unwrap();
+        assert_eq!(space.params(), Params { extra_segments: 256, ..Params::default() });
+        let old = DiskSpace::new(512 << 20, 32 << 20).unwrap();
+        assert_eq!((old.segment_bytes, old.segments_max), (32 << 20, 7));
+        assert_eq!(
+            DiskSpace::new(200 << 20, 32 << 20),
+            Err(LimitTooSmall { required_bytes: DiskSpace::min_disk_limit(32 << 20) })
+        );
+    }
+}

@@ -1,0 +1,189 @@
+//! Executes operator commands one at a time. The module `switch` implements the two commands that change the primary.
+
+use quorate_base::Nanos;
+use quorate_realms::kv::move_state::{MOVE_LEVEL, MoveOp, Phase};
+use quorate_realms::kv::ops::AuthSnapshot;
+use quorate_wire::protobuf::number_in;
+
+use crate::mailbox::MoveCommand;
+use crate::shared::{Result, Shared, join_all, ms};
+use crate::source::MemberStatus;
+use crate::translate::repeated_field;
+use crate::{fence, leader, leases, load, report, switch, verification};
+
+pub async fn run(shared: &Shared) {
+    loop {
+        let command = shared.wait_for(|| shared.mailbox.take_command()).await;
+        let result = execute(shared, command).await;
+        shared.leader.borrow_mut().is_paused = false;
+        if let Err(error) = &result {
+            tracing::warn!("move: {command:?} has failed: {error}");
+        }
+        report::publish_now(shared);
+        shared.mailbox.finish(result);
+    }
+}
+
+/// Executes a command. Returns the duration of the write pause, if there was one.
+async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>> {
+    if shared.move_state().phase != Phase::None {
+        let claimed = async {
+            shared.wait_until(|| shared.leader.borrow().owner != 0).await;
+            drop(shared.copy_lock.lock(shared).await);
+        };
+        shared
+            .timeout(ms(5000), claimed)
+            .await
+            .ok_or("this node has not taken over the move yet; try again")?;
+    }
+    let phase = shared.move_state().phase;
+    match (command, phase) {
+        (MoveCommand::Check, _) => _ = check(shared, true).await?,
+        (MoveCommand::Start { restart }, Phase::None | Phase::Loading | Phase::Following) => {
+            start(shared, restart).await?
+        }
+        (MoveCommand::Rehearse | MoveCommand::Switch { .. }, Phase::Following) => {
+            return switch::switch(shared, command).await.map(Some);
+        }
+        (MoveCommand::Back { pause_max }, Phase::Leading) => {
+            return switch::switch_back(shared, pause_max).await.map(Some);
+        }
+        (MoveCommand::Finish { detach: false }, Phase::Leading) => finish(shared).await?,
+        (MoveCommand::Finish { detach: true }, Phase::Loading | Phase::Following) => detach(shared).await?,
+        (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => {
+            return Err(
+                "etcd still leads: switch first, or pass --detach to end the move with two separate clusters"
+                    .into(),
+            );
+        }
+        (MoveCommand::Compare { sample_interval }, _) if phase != Phase::None => {
+            _ = shared.commit(&MoveOp::SetSampling { sample_interval }).await?
+        }
+        (_, Phase::None) => return Err("no move has been started; run `quorate move start`".into()),
+        _ => {
+            return Err(format!(
+                "this step is not possible while this cluster is {}",
+                report::phase_name(phase)
+            ));
+        }
+    }
+    Ok(None)
+}
+
+/// Runs read-only preflight checks on etcd and this cluster. Returns etcd's cluster id. With `compare_hashes`, each member hashes
+/// its data, which is slow. `start` skips the hashes, because the first verification compares them.
+async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
+    let servers = &shared.config.servers;
+    join_all((0..servers.len()).map(|member| shared.refresh_status(member))).await;
+    let (mut problems, mut reachable) = (Vec::new(), Vec::<(usize, MemberStatus)>::new());
+    for (index, member) in shared.members.borrow().iter().enumerate() {
+        match &member.status {
+            Ok(status) => reachable.push((index, status.clone())),
+            Err(error) => problems.push(format!("{}: {error}", servers[index].url())),
+        }
+    }
+    let Some((first_voter, MemberStatus { cluster_id, .. })) =
+        reachable.iter().find(|(_, status)| !status.is_learner).cloned()
+    else {
+        return Err(problems.join("\n"));
+    };
+    let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
+    for (member, status) in reachable.iter().filter(|(_, status)| !status.is_learner) {
+        let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
+        let minor = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+        if minor.is_none_or(|minor| minor < 5) {
+            problems.push(format!(
+                "{url} runs etcd {version}: upgrade it to 3.5 or later, or use `quorate import etcd`"
+            ));
+        } else if status.cluster_id != cluster_id {
+            problems.push(format!("{url} belongs to another cluster; correct `move-servers`"));
+        } else {
+            let hash = if compare_hashes {
+                verification::fetch_hash(shared, *member, revision).await.ok()
+            } else {
+                None
+            };
+            let hash_text =
+                hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
+            shared.mailbox.add_note(format!(
+                "{url}: member {id:x}, etcd {version}, {:.1} MB{hash_text}",
+                *db_size as f64 / 1e6
+            ));
+            hashes.extend(hash);
+        }
+    }
+    if hashes
+        .iter()
+        .any(|hash| hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value)
+    {
+        problems.push("etcd's members hold different data: repair that cluster first".into());
+    }
+    let member_list = shared.call(first_voter, "/etcdserverpb.Cluster/MemberList", &[]).await?;
+    for id in repeated_field(&member_list, 2).map(|member| number_in(member, 1)) {
+        if reachable.iter().all(|(_, status)| status.id != id) {
+            shared.mailbox.add_note(format!(
+                "member {id:x} has not answered, or is not in `move-servers`: its clients cannot be counted"
+            ));
+        }
+    }
+    if shared.auth_status(first_voter).await?.0 && !shared.move_state().is_sealed {
+        shared.mailbox.add_note(
+            "authentication is on: close etcd's client port to other clients before the switch".into(),
+        );
+    }
+    fence::lift(shared, first_voter, 0).await?;
+    problems.extend(report::alarms(shared));
+    let (view, state) = (shared.view(), shared.move_state());
+    if view.level < MOVE_LEVEL {
+        problems.push("some members of this cluster run an older release; upgrade them first".into());
+    }
+    if state.phase == Phase::None && (view.revision > 1 || view.leases > 0 || view.auth_revision > 1) {
+        problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
+    }
+    if problems.is_empty() { Ok(cluster_id) } else { Err(problems.join("\n")) }
+}
+
+async fn start(shared: &Shared, restart: bool) -> Result<()> {
+    let phase = shared.move_state().phase;
+    if phase != Phase::None && !restart {
+        return Ok(());
+    }
+    let cluster = check(shared, false).await?;
+    if phase == Phase::None {
+        leader::claim(shared).await?;
+    }
+    shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop)
+}
+
+async fn finish(shared: &Shared) -> Result<()> {
+    shared.commit(&MoveOp::CloseRollback { reason: "the move is being finished".into() }).await?;
+    let fence_number = shared.move_state().fences + 1;
+    shared.mailbox.add_note(
+        match async { fence::raise(shared, shared.best_member()?, fence_number).await }.await {
+            Ok(_) => "etcd is fenced by a CORRUPT alarm, and can be shut down".into(),
+            Err(error) => format!("etcd could not be fenced ({error}): make sure that it stays shut down"),
+        },
+    );
+    shared.commit(&MoveOp::Finish).await.map(drop)
+}
+
+/// Ends the move while etcd is the primary. Keeps the local copy if it is complete, and removes it otherwise.
+async fn detach(shared: &Shared) -> Result<()> {
+    if shared.move_state().is_sealed {
+        return Err("etcd still has the seal of the last switch; try again when it answers".into());
+    }
+    if let Ok(member) = shared.best_member() {
+        let fences = shared.move_state().fences;
+        fence::lift(shared, member, fences).await?;
+    }
+    shared.leader.borrow_mut().is_paused = true;
+    shared.yield_now().await;
+    shared.commit(&MoveOp::GetState).await?;
+    if shared.move_state().phase == Phase::Loading {
+        load::clear(shared).await?;
+        shared.commit(&MoveOp::SetAuth { users: AuthSnapshot::default(), secret: [0; 32] }).await?;
+    } else {
+        leases::create_missing(shared).await?;
+    }
+    shared.commit(&MoveOp::Finish).await.map(drop)
+}

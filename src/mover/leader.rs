@@ -1,0 +1,149 @@
+//! The part of the mover that runs on the leader. It claims the move, runs the tasks of the current phase, and executes operator
+//! commands.
+
+use futures_lite::future::or;
+use quorate_base::Nanos;
+use quorate_realms::kv::move_state::{MoveOp, Phase};
+
+use crate::shared::{LeaderState, Result, Shared, ms};
+use crate::{commands, fence, follow, leases, load, reverse_replication, verification};
+
+/// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Idle,
+    /// Holds the sequence number of the load, so that a new load restarts the task.
+    Loading(u64),
+    Following,
+    ReverseReplicating,
+    /// This cluster is the primary, and rollback is no longer possible.
+    RollbackClosed,
+}
+
+fn current_mode(shared: &Shared) -> Mode {
+    let state = shared.move_state();
+    match state.phase {
+        _ if shared.leader.borrow().is_paused => Mode::Idle,
+        Phase::None => Mode::Idle,
+        Phase::Loading => Mode::Loading(state.loads),
+        Phase::Following | Phase::Fencing => Mode::Following,
+        _ if state.is_reverse_replicating() => Mode::ReverseReplicating,
+        _ => Mode::RollbackClosed,
+    }
+}
+
+pub async fn run(shared: &Shared) {
+    loop {
+        let epoch = shared.wait_for(|| shared.view().leader_epoch).await;
+        let leadership_lost = async {
+            shared.wait_until(|| shared.view().leader_epoch != Some(epoch)).await;
+            Err("this node is no longer the leader".to_owned())
+        };
+        if let Err(error) = or(leadership_lost, run_as_leader(shared)).await {
+            shared.mailbox.abort(&error);
+        }
+        shared.leader.take();
+        shared.sleep(ms(20)).await;
+    }
+}
+
+/// Claims the move and runs its tasks. Returns when the claim is lost.
+async fn run_as_leader(shared: &Shared) -> Result<()> {
+    let phases = async {
+        shared
+            .wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0)
+            .await;
+        if shared.leader.borrow().owner == 0 {
+            claim(shared).await?;
+        }
+        let claim_lost = async {
+            shared.wait_until(|| shared.leader.borrow().owner == 0).await;
+            Err("another node has taken over the move".to_owned())
+        };
+        let renewals = shared.run_periodically("renewing etcd's leases", ms(20), async || {
+            // The scan for due leases takes linear time, so scan less often if there are many leases.
+            let lease_count = shared
+                .leader
+                .borrow()
+                .lease_renewals
+                .as_ref()
+                .map_or(0, |lease_count| lease_count.len() as u64);
+            shared.sleep(Nanos(lease_count * 500)).await;
+            leases::renew_due(shared).await
+        });
+        or(claim_lost, infallible(or(renewals, run_modes(shared)))).await
+    };
+    or(phases, infallible(commands::run(shared))).await
+}
+
+/// Gives a task a `Result` type, so that it can be raced against a fallible task.
+async fn infallible(task: impl Future<Output = ()>) -> Result<()> {
+    task.await;
+    Ok(())
+}
+
+/// Claims the move for this leader, after which the realm rejects the commands of earlier movers. Aborts any switch or rollback
+/// in progress, which is always safe.
+pub async fn claim(shared: &Shared) -> Result<()> {
+    let _guard = shared.copy_lock.lock(shared).await;
+    shared.commit(&MoveOp::Claim).await?;
+    shared.commit(&MoveOp::Abort).await.map(drop)
+}
+
+async fn run_modes(shared: &Shared) {
+    loop {
+        let current = current_mode(shared);
+        {
+            let leader = &mut *shared.leader.borrow_mut();
+            let LeaderState { owner, is_paused, restart_count, lease_sync_requests, .. } = *leader;
+            let lease_renewals = leader.lease_renewals.take().filter(|_| current == Mode::ReverseReplicating);
+            let lags = std::mem::take(&mut leader.lag_history);
+            *leader = LeaderState {
+                owner,
+                is_paused,
+                restart_count: restart_count + 1,
+                lease_sync_requests,
+                lease_renewals,
+                lag_history: lags,
+                ..LeaderState::default()
+            };
+        }
+        tracing::info!("move: {}", crate::report::phase_name(shared.move_state().phase));
+        or(shared.wait_until(|| current_mode(shared) != current), run_mode(shared, current)).await;
+    }
+}
+
+async fn run_mode(shared: &Shared, mode: Mode) {
+    let count_clients = shared.run_periodically("", ms(5000), async || {
+        let _guard = shared.copy_lock.lock(shared).await;
+        shared.count_clients().await;
+        Ok(())
+    });
+    match mode {
+        Mode::Idle => std::future::pending().await,
+        // The seal already locks other clients out. If it has been removed, the operator reopened etcd on purpose.
+        Mode::RollbackClosed if !shared.move_state().password.is_empty() => std::future::pending().await,
+        Mode::Loading(_) => {
+            shared
+                .run_periodically("loading", ms(0), async || {
+                    let result = load::run(shared).await;
+                    // Back off after a failure, because a snapshot is expensive.
+                    shared
+                        .sleep(ms(if result.is_err() && shared.best_member().is_ok() { 2000 } else { 0 }))
+                        .await;
+                    result
+                })
+                .await;
+        }
+        Mode::Following => or(follow::run(shared), or(verification::run(shared), count_clients)).await,
+        Mode::ReverseReplicating => or(reverse_replication::run(shared), count_clients).await,
+        Mode::RollbackClosed => {
+            shared
+                .run_periodically("fencing etcd", ms(10_000), async || {
+                    let fence_number = shared.move_state().fences + 1;
+                    fence::raise(shared, shared.best_member()?, fence_number).await.map(drop)
+                })
+                .await;
+        }
+    }
+}

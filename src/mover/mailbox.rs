@@ -1,0 +1,168 @@
+//! A thread-safe mailbox that passes operator commands to a node's mover and returns status reports.
+
+use std::sync::{Mutex, MutexGuard};
+
+use quorate_base::Nanos;
+use serde_json::{Value, json};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MoveCommand {
+    Check,
+    Start {
+        restart: bool,
+    },
+    Rehearse,
+    /// Makes this cluster the primary. With `leave_clients`, proceeds even if other clients still watch etcd. `is_port_closed`
+    /// confirms that other clients cannot reach etcd's client port.
+    Switch {
+        leave_clients: bool,
+        is_port_closed: bool,
+        pause_max: Nanos,
+    },
+    /// Rolls back to etcd. Like a switch, it is aborted after it has paused writes for `pause_max`.
+    Back {
+        pause_max: Nanos,
+    },
+    /// Ends the move. `detach` ends it while etcd is still the primary.
+    Finish {
+        detach: bool,
+    },
+    /// Compares one in `sample_interval` reads with etcd. An interval of 0 stops the comparison.
+    Compare {
+        sample_interval: u32,
+    },
+}
+
+impl MoveCommand {
+    /// The default limit on the write pause. It leaves time to abort a rollback within one second.
+    pub const PAUSE_MAX: Nanos = crate::shared::ms(900);
+    pub const SWITCH: MoveCommand = MoveCommand::Switch {
+        leave_clients: false,
+        is_port_closed: false,
+        pause_max: MoveCommand::PAUSE_MAX,
+    };
+    pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
+
+    /// Parses the name and the query of an admin request.
+    pub fn parse(name: &str, query: &str) -> Result<MoveCommand, String> {
+        let has_flag = |word| query.split('&').any(|param| param == word);
+        let pause_max =
+            match query.split('&').find_map(|param| param.strip_prefix("max-pause-ms=")).map(str::parse) {
+                None => MoveCommand::PAUSE_MAX,
+                Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
+                Some(_) => return Err("max-pause-ms: a number from 1 to 4000".into()),
+            };
+        Ok(match name {
+            "check" => MoveCommand::Check,
+            "start" => MoveCommand::Start { restart: has_flag("again") },
+            "rehearse" => MoveCommand::Rehearse,
+            "switch" => MoveCommand::Switch {
+                leave_clients: has_flag("leave-clients"),
+                is_port_closed: has_flag("port-closed"),
+                pause_max,
+            },
+            "back" => MoveCommand::Back { pause_max },
+            "finish" => MoveCommand::Finish { detach: has_flag("detach") },
+            "compare" => {
+                let sample_interval = query.strip_prefix("one-in=").and_then(|number| number.parse().ok());
+                MoveCommand::Compare {
+                    sample_interval: sample_interval.ok_or("one-in: a number, or 0 to stop")?,
+                }
+            }
+            _ => return Err("the steps are check, start, rehearse, switch, back, finish and compare".into()),
+        })
+    }
+}
+
+#[derive(Default)]
+struct MailboxState {
+    /// The submitted command, until the mover takes it.
+    pending_command: Option<MoveCommand>,
+    /// The id, the completed steps and the result of the latest command.
+    progress: Value,
+    is_leader: bool,
+    report: Value,
+    sensitive_data: Value,
+}
+
+pub struct Mailbox {
+    state: Mutex<MailboxState>,
+    wake_mover: Box<dyn Fn() + Send + Sync>,
+}
+
+impl Mailbox {
+    pub fn new(wake_mover: impl Fn() + Send + Sync + 'static) -> Mailbox {
+        Mailbox { state: Mutex::default(), wake_mover: Box::new(wake_mover) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, MailboxState> {
+        self.state.lock().expect("the lock is not poisoned")
+    }
+
+    /// Submits a command. The report shows its progress and `id` in the JSON field `order`.
+    pub fn submit(&self, command: MoveCommand, id: u32) -> Result<(), &'static str> {
+        let mut state = self.lock();
+        if !state.is_leader {
+            return Err("this node is not the leader; try again");
+        }
+        if state.progress["done"] == false {
+            return Err("another step of the move is under way; see `quorate move status`");
+        }
+        (state.pending_command, state.progress) =
+            (Some(command), json!({ "id": id, "steps": [], "notes": [], "done": false }));
+        drop(state);
+        (self.wake_mover)();
+        Ok(())
+    }
+
+    /// Returns the status of the move, which contains no user data.
+    pub fn report(&self) -> Value {
+        let state = self.lock();
+        let mut report = state.report.clone();
+        report["order"] = state.progress.clone();
+        report
+    }
+
+    /// Returns the mismatches that `compare` has found, and the seal's password.
+    pub fn sensitive_data(&self) -> Value {
+        self.lock().sensitive_data.clone()
+    }
+
+    pub(crate) fn publish(&self, is_leader: bool, report: Value, sensitive_data: Value) {
+        let mut state = self.lock();
+        (state.is_leader, state.report, state.sensitive_data) = (is_leader, report, sensitive_data);
+    }
+
+    pub(crate) fn take_command(&self) -> Option<MoveCommand> {
+        self.lock().pending_command.take()
+    }
+
+    fn push(&self, list: &str, item: Value) {
+        self.lock().progress[list].as_array_mut().into_iter().for_each(|list| list.push(item.clone()));
+    }
+
+    pub(crate) fn record_step(&self, name: &str, duration: Nanos) {
+        self.push("steps", json!({ "what": name, "ms": duration.0 as f64 / 1e6 }));
+    }
+
+    pub(crate) fn add_note(&self, text: String) {
+        self.push("notes", text.into());
+    }
+
+    /// Completes the current command. On success, `result` holds the duration of the write pause, if there was one.
+    pub(crate) fn finish(&self, result: Result<Option<Nanos>, String>) {
+        let command = &mut self.lock().progress;
+        command["done"] = true.into();
+        match result {
+            Ok(pause) => command["pause_ms"] = pause.map(|pause| pause.0.div_ceil(1_000_000)).into(),
+            Err(error) => command["error"] = error.into(),
+        }
+    }
+
+    /// Fails the command in progress, if any.
+    pub(crate) fn abort(&self, reason: &str) {
+        if self.take_command().is_some() || self.lock().progress["done"] == false {
+            self.finish(Err(format!("{reason}; see `quorate move status` for what has taken effect")));
+        }
+    }
+}

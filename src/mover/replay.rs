@@ -1,0 +1,216 @@
+//! Converts each revision of this cluster into a request that creates the same revision on etcd.
+//!
+//! Many requests are in flight at once, and etcd may reorder them. Each request is therefore a transaction whose compares hold
+//! only after the previous revision. A further compare on the request's first key rejects duplicates.
+//!
+//! A read at the previous revision would be a simpler guard, but it makes the members of an etcd 3.5 cluster diverge. Only the
+//! member that received the request executes the read, so only that member rejects the transaction.
+
+use std::ops::RangeInclusive;
+
+use quorate_realms::kv::ops::{Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn};
+use quorate_realms::kv::{KeyChange, ReadView};
+
+use quorate_wire::protobuf::{put_field, put_message};
+
+use crate::translate::encode_request;
+
+/// The maximum number of steps per nesting level. etcd's default limit of 128 operations applies to the sum along a nesting path.
+const STEPS_PER_LEVEL: usize = 30;
+/// etcd's default request size limit, less a safety margin.
+const BYTES_MAX: usize = (3 << 19) - (1 << 10);
+/// The limits on revisions that are joined into one request. etcd stores and checks all joined revisions each time the request is
+/// sent.
+const JOINED_MAX: usize = 8;
+const JOINED_STEPS_MAX: usize = 8;
+const JOINED_BYTES_MAX: usize = 16 << 10;
+
+/// The key states that show that etcd has reached the last converted revision. The next request compares against them.
+#[derive(Default)]
+pub struct OrderGuards {
+    /// The key and revision of the last put, unless the key has been deleted since. No earlier state matches this guard.
+    last_put: Option<(Vec<u8>, u64)>,
+    /// The deleted key and its create revision, if the last change was a deletion. This guard also matches states before the
+    /// key's creation.
+    last_deletion: Option<(Vec<u8>, u64)>,
+}
+
+/// The changes of one revision.
+#[derive(Default)]
+pub struct RevisionChanges {
+    pub number: u64,
+    steps: Vec<Step>,
+    /// The first key, and its mod revision before this revision.
+    first_key: (Vec<u8>, u64),
+    /// The create revision of the key that was deleted last.
+    deleted_create_revision: u64,
+    /// The lease of all keys, if the revision only deletes keys of one lease. Otherwise 0.
+    revoked_lease: u64,
+    /// Whether the revision deletes a key that it also puts.
+    has_duplicate_key: bool,
+}
+
+/// A request that replays one or more consecutive revisions on etcd.
+pub struct ReplayRequest {
+    /// The revisions that the request covers. Each execution creates the next revision, so the request is sent once per revision.
+    pub revisions: RangeInclusive<u64>,
+    pub path: &'static str,
+    pub request: Vec<u8>,
+    /// The revision that etcd must confirm before the request is sent, because the compares also hold for some earlier state.
+    pub required_revision: u64,
+    is_small: bool,
+}
+
+impl ReplayRequest {
+    /// Merges `next` into this request, and returns false if that is not possible. The merged transaction tries the newest
+    /// revision first and nests the earlier ones in its else branch, so its copies may arrive in any order. `replicated_revision`
+    /// is the last revision that etcd has confirmed.
+    pub fn try_join(&mut self, next: &ReplayRequest, replicated_revision: u64) -> bool {
+        let fits = self.revisions.clone().count() < JOINED_MAX
+            && self.request.len() + next.request.len() <= JOINED_BYTES_MAX;
+        let can_join = fits
+            && self.is_small
+            && next.is_small
+            && next.required_revision <= replicated_revision.max(self.required_revision);
+        if can_join {
+            let earlier = std::mem::replace(&mut self.request, next.request.clone());
+            put_message(&mut self.request, 3, |out| put_field(out, 4, &earlier));
+            self.revisions = *self.revisions.start()..=*next.revisions.end();
+        }
+        can_join
+    }
+}
+
+impl RevisionChanges {
+    pub fn add(&mut self, change: &KeyChange<'_>) {
+        let (mod_revision, create_revision, lease) =
+            change.previous.map_or((0, 0, 0), |old| (old.mod_revision, old.create_revision, old.lease));
+        let (key, lease) = (change.record.key.to_vec(), if change.is_deletion { lease } else { 0 });
+        if self.steps.is_empty() {
+            (self.number, self.first_key, self.revoked_lease) =
+                (change.revision.0, (key.clone(), mod_revision), lease);
+        } else if self.revoked_lease != lease {
+            self.revoked_lease = 0;
+        }
+        (self.deleted_create_revision, self.has_duplicate_key) =
+            (create_revision, self.has_duplicate_key || mod_revision == self.number);
+        self.steps.push(match change.is_deletion {
+            true => Step::Delete(Delete { key, ..Delete::default() }),
+            false => Step::Put(Put {
+                key,
+                value: change.record.value.to_vec(),
+                lease: change.record.lease,
+                flags: 0,
+            }),
+        });
+    }
+
+    /// The leases that must exist on etcd before this revision is replayed.
+    pub fn leases(&self) -> impl Iterator<Item = u64> {
+        self.steps.iter().filter_map(|step| if let Step::Put(put) = step { Some(put.lease) } else { None })
+    }
+
+    /// Builds the request for this revision. Reads the previous revision's guards from `order_guards` and updates them for the
+    /// next revision.
+    pub fn into_request(self, view: &ReadView, order_guards: &mut OrderGuards) -> ReplayRequest {
+        let RevisionChanges {
+            number,
+            mut steps,
+            first_key,
+            deleted_create_revision: create_revision,
+            revoked_lease,
+            has_duplicate_key,
+        } = self;
+        let put_revision = order_guards.last_put.as_ref().map_or(0, |put| put.1);
+        let deletion = order_guards.last_deletion.take().filter(|_| put_revision + 1 < number);
+        let required_revision = deletion
+            .as_ref()
+            .map(|deletion| deletion.1)
+            .filter(|create_revision| *create_revision > put_revision)
+            .unwrap_or(0);
+        let guards = [order_guards.last_put.clone(), deletion.map(|(key, _)| (key, 0)), Some(first_key)];
+        let compare = |(key, mod_revision)| Compare {
+            key,
+            end: Vec::new(),
+            op: CompareOp::Equal,
+            target: Target::Mod(mod_revision),
+        };
+        let mut nodes =
+            vec![Node { compares: guards.into_iter().flatten().map(compare).collect(), ..Node::default() }];
+        for step in &steps {
+            match step {
+                Step::Put(put) => order_guards.last_put = Some((put.key.clone(), number)),
+                Step::Delete(delete) => drop(order_guards.last_put.take_if(|put| put.0 == delete.key)),
+                _ => {}
+            }
+        }
+        if let Some(Step::Delete(delete)) = steps.last() {
+            order_guards.last_deletion = Some((delete.key.clone(), create_revision));
+        }
+        if has_duplicate_key {
+            steps = nest_steps(steps, 1, &mut nodes); // etcd accepts a duplicate key only in separate nested transactions.
+        } else if steps.len() > STEPS_PER_LEVEL {
+            steps = merge_deletions(steps, view, number - 1);
+        }
+        while steps.len() > STEPS_PER_LEVEL {
+            steps = nest_steps(steps, STEPS_PER_LEVEL, &mut nodes);
+        }
+        let is_small = nodes.len() == 1 && steps.len() <= JOINED_STEPS_MAX;
+        nodes[0].then = steps;
+        let ((path, request), required_revision) = match encode_request(&Op::Txn(Txn { nodes })) {
+            // The deletions exceed the request limit, so revoke their lease instead. A revocation has no compares, so it must
+            // wait for the previous revision.
+            (_, bytes) if bytes.len() > BYTES_MAX && revoked_lease != 0 => {
+                (encode_request(&Op::Revoke { lease: revoked_lease }), number - 1)
+            }
+            txn => (txn, required_revision),
+        };
+        ReplayRequest { revisions: number..=number, path, request, required_revision, is_small }
+    }
+}
+
+/// Wraps each group of `width` steps in a nested transaction.
+fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step> {
+    let (mut rest, mut groups) = (steps.into_iter().peekable(), Vec::new());
+    while rest.peek().is_some() {
+        groups.push(Step::Node(nodes.len() as u32));
+        nodes.push(Node { then: rest.by_ref().take(width).collect(), ..Node::default() });
+    }
+    groups
+}
+
+/// Replaces runs of ascending deletions with range deletions, where the range held no other key at `previous_revision`.
+fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) -> Vec<Step> {
+    let mut puts: Vec<&[u8]> = steps
+        .iter()
+        .filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None })
+        .collect();
+    puts.sort_unstable();
+    let deleted_key =
+        |step: &Step| if let Step::Delete(delete) = step { Some(delete.key.clone()) } else { None };
+    let is_ascending =
+        |a: &Step, b: &Step| matches!((a, b), (Step::Delete(a), Step::Delete(b)) if a.key < b.key);
+    // A stack of the runs still to be examined. A run that does not form one range is split in half.
+    let mut runs: Vec<&[Step]> = steps.chunk_by(is_ascending).rev().collect();
+    let mut merged = Vec::new();
+    while let Some(run) = runs.pop() {
+        let (Some(key), Some(last), true) =
+            (deleted_key(&run[0]), deleted_key(&run[run.len() - 1]), run.len() > STEPS_PER_LEVEL)
+        else {
+            merged.extend_from_slice(run);
+            continue;
+        };
+        let end = [&last[..], &[0]].concat();
+        let has_put = puts.get(puts.partition_point(|put| **put < *key)).is_some_and(|put| **put < *end);
+        // Limit the visits of the count, because a range that contains other keys may be huge.
+        let (bounds, mut visits) =
+            (RangeParams { revision: previous_revision, ..RangeParams::default() }, 8 * run.len());
+        if !has_put && view.count((&key, &end), &bounds, &mut visits) == (run.len() as u64, None) {
+            merged.push(Step::Delete(Delete { key, end, flags: 0 }));
+        } else {
+            let (first, second) = run.split_at(run.len() / 2);
+            runs.extend([second, first]);
+        }
+    }
+    merged
+}

@@ -1,0 +1,218 @@
+//! Reverse replication keeps rollback possible. It replays this cluster's revisions, leases and compactions on etcd.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+
+use futures_lite::future::or;
+use quorate_base::Nanos;
+use quorate_realms::kv::ReadView;
+use quorate_realms::kv::move_state::MoveOp;
+use quorate_realms::kv::ops::Op;
+
+use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
+use crate::send::{QueuedRequest, ReplicationError, Sender};
+use crate::shared::{Result, Shared, ms};
+use crate::translate::encode_request;
+use crate::{fence, follow, leases, verification};
+
+/// The limits on queued requests that etcd has not confirmed yet.
+const QUEUE_MAX: usize = 1024;
+const QUEUE_BYTES_MAX: usize = 16 << 20;
+/// The minimum interval between two read views. Each view forces later writes to copy the pages that they change.
+const VIEW_INTERVAL_MIN: Nanos = ms(2);
+/// The minimum interval between two periodic lease synchronizations.
+const LEASE_SYNC_INTERVAL: Nanos = ms(1000);
+
+pub async fn run(shared: &Shared) {
+    let fence = shared.run_periodically("keeping others out of etcd", ms(1000), async || {
+        let (member, fences) = (shared.best_member()?, shared.move_state().fences);
+        if !shared.move_state().is_sealed {
+            // etcd has its own users, so relayed writes carry a valid token. Keep the fence up long enough to reject the writes
+            // in flight.
+            shared.sleep(ms(2000)).await;
+            shared.commit(&MoveOp::Sealed).await?;
+        }
+        fence::lift(shared, member, fences).await
+    });
+    let replication = shared.run_periodically("feeding etcd", ms(0), async || {
+        let member =
+            shared.wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed)).await;
+        let (queue, queued_bytes) = Default::default();
+        let result = ReverseReplicator { shared, member, queue, queued_bytes }.run().await;
+        shared.leader.borrow_mut().replicated_revision = None;
+        match result {
+            Err(ReplicationError::Diverged(reason)) => close_rollback(shared, reason).await,
+            Err(ReplicationError::Retryable(reason)) => Err(reason),
+            Ok(()) => Ok(()),
+        }
+    });
+    let lag = shared.run_periodically("", ms(200), async || {
+        let revision = shared.view().revision;
+        shared.record_lag(|| shared.leader.borrow().replicated_revision >= Some(revision)).await;
+        Ok(())
+    });
+    let progress = shared.run_periodically("recording etcd's revision", ms(500), async || {
+        let failure =
+            shared.move_state().verification.as_ref().and_then(|verification| verification.failure.clone());
+        let replicated = shared
+            .leader
+            .borrow()
+            .replicated_revision
+            .filter(|replicated| *replicated > shared.move_state().replicated_revision);
+        match (failure, replicated) {
+            (Some(reason), _) => close_rollback(shared, format!("the proof has failed: {reason}")).await,
+            (_, Some(revision)) => shared.commit(&MoveOp::Replicated { revision }).await.map(drop),
+            _ => Ok(()),
+        }
+    });
+    // etcd may compact by itself, and the hashes agree only at equal compaction revisions.
+    let compaction = shared.run_periodically("copying compactions", ms(1000), async || {
+        follow::copy_compaction(shared, shared.best_member()?).await
+    });
+    or(or(fence, or(replication, compaction)), or(or(lag, progress), verification::run(shared))).await;
+}
+
+async fn close_rollback(shared: &Shared, reason: String) -> Result<()> {
+    tracing::error!("move: the way back is closed: {reason}");
+    shared.commit(&MoveOp::CloseRollback { reason }).await.map(drop)
+}
+
+struct ReverseReplicator<'a> {
+    shared: &'a Shared,
+    member: usize,
+    queue: RefCell<VecDeque<QueuedRequest>>,
+    queued_bytes: Cell<usize>,
+}
+
+impl ReverseReplicator<'_> {
+    async fn run(&self) -> Result<(), ReplicationError> {
+        let (shared, member) = (self.shared, self.member);
+        let fences = shared.move_state().fences;
+        fence::lift(shared, member, fences).await?;
+        let (etcd_revision, replicated) =
+            (shared.source_revision(member).await?, shared.move_state().replicated_revision);
+        leases::keep_alive(shared, &leases::list(shared, member).await?);
+        // Requests of an earlier attempt may have succeeded. Only a new verification can show that all of etcd's revisions came
+        // from this cluster.
+        shared.leader.borrow_mut().restart_count += 1;
+        let local_revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
+        if !(replicated..=local_revision).contains(&etcd_revision) {
+            return Err(ReplicationError::Diverged(format!(
+                "etcd is at revision {etcd_revision}, but it should be between {replicated} and {local_revision}"
+            )));
+        }
+        shared.leader.borrow_mut().replicated_revision = Some(etcd_revision);
+        or(self.enqueue_loop(etcd_revision), self.send_loop()).await
+    }
+
+    /// Queues a request for each revision after `last_queued`, and periodically synchronizes leases and compactions.
+    async fn enqueue_loop(&self, mut last_queued: u64) -> Result<(), ReplicationError> {
+        let (shared, mut guards, mut compacted, mut next_sync_at) =
+            (self.shared, OrderGuards::default(), 0, Nanos(0));
+        let is_sync_requested =
+            || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.0;
+        loop {
+            shared
+                .wait_until(|| {
+                    shared.view().revision > last_queued
+                        || is_sync_requested()
+                        || shared.is_past(next_sync_at)
+                })
+                .await;
+            let (sync_request, start) = (shared.leader.borrow().lease_sync_requests, shared.now());
+            let must_sync = is_sync_requested() || next_sync_at <= start;
+            let view = shared.read_view().await?;
+            self.enqueue_revisions(&view, last_queued, &mut guards).await?;
+            last_queued = view.revision();
+            if must_sync {
+                shared.wait_until(|| self.queue.borrow().is_empty()).await;
+                let start = shared.now();
+                leases::sync_to_source(shared, self.member, &view).await?;
+                if view.compacted() > compacted {
+                    compacted = view.compacted();
+                    let (path, request) = encode_request(&Op::Compact { revision: compacted });
+                    shared
+                        .call(self.member, path, &request)
+                        .await
+                        .or_else(|failure| failure.ignore("has been compacted"))?;
+                }
+                shared.leader.borrow_mut().last_lease_sync = (sync_request, last_queued);
+                shared.clear_error("feeding etcd");
+                next_sync_at =
+                    shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
+            }
+            drop(view);
+            shared.wait_until(|| shared.is_past(start.plus(VIEW_INTERVAL_MIN))).await;
+        }
+    }
+
+    async fn enqueue_revisions(
+        &self,
+        view: &ReadView,
+        last_queued: u64,
+        guards: &mut OrderGuards,
+    ) -> Result<(), ReplicationError> {
+        let (shared, mut cursor, mut next_revision) =
+            (self.shared, view.walk_after(last_queued), last_queued + 1);
+        let (mut revisions, mut is_done, mut pending) =
+            (Vec::<RevisionChanges>::new(), false, None::<ReplayRequest>);
+        while !is_done {
+            is_done = view.walk(&mut cursor, &mut 256, |change| {
+                if revisions.last().is_none_or(|last| last.number != change.revision.0) {
+                    revisions.push(RevisionChanges::default());
+                }
+                revisions.last_mut().into_iter().for_each(|revision| revision.add(change));
+            });
+            // Hold back the last revision, because the next slice of the walk may add changes to it.
+            let complete: Vec<RevisionChanges> =
+                revisions.drain(..revisions.len().saturating_sub(usize::from(!is_done))).collect();
+            leases::grant(shared, self.member, view, complete.iter().flat_map(RevisionChanges::leases))
+                .await?;
+            for revision in complete {
+                if revision.number != next_revision {
+                    break;
+                }
+                let replay = revision.into_request(view, guards);
+                let replicated = shared.leader.borrow().replicated_revision.unwrap_or(0);
+                if !pending.as_mut().is_some_and(|pending| pending.try_join(&replay, replicated)) {
+                    pending.replace(replay).into_iter().for_each(|request| self.push(request));
+                    shared
+                        .wait_until(|| {
+                            self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX
+                        })
+                        .await;
+                }
+                next_revision += 1;
+            }
+            if !is_done {
+                shared.yield_now().await;
+            }
+        }
+        pending.into_iter().for_each(|last| self.push(last));
+        match next_revision > view.revision() {
+            true => Ok(()),
+            false => Err(ReplicationError::Diverged(format!(
+                "this cluster no longer has the changes of revision {next_revision}"
+            ))),
+        }
+    }
+
+    fn push(&self, replay: ReplayRequest) {
+        self.queued_bytes.set(self.queued_bytes.get() + replay.request.len());
+        self.queue.borrow_mut().push_back(QueuedRequest::new(replay));
+    }
+
+    /// Sends the queued requests in order, and removes those that etcd has confirmed.
+    async fn send_loop(&self) -> Result<(), ReplicationError> {
+        let mut sender = Sender::new(self.shared, self.member);
+        loop {
+            let mut step = || {
+                sender
+                    .step(&mut self.queue.borrow_mut())
+                    .map(|freed_bytes| (freed_bytes > 0).then_some(freed_bytes))
+            };
+            let freed_bytes = self.shared.wait_for(|| step().transpose()).await?;
+            self.queued_bytes.set(self.queued_bytes.get() - freed_bytes);
+        }
+    }
+}

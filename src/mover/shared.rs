@@ -1,0 +1,358 @@
+//! The state that the mover's tasks share, and their timers and wait primitives.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_lite::future::or;
+use quorate_base::Nanos;
+use quorate_door::exchange::{AppliedState, MoverChannels, ToEdge, ToMover};
+use quorate_realms::kv::ReadView;
+use quorate_realms::kv::move_state::{MoveOp, MoveState};
+use quorate_realms::reply::{Reply, Status};
+
+use crate::compare::Samples;
+use crate::config::Config;
+use crate::links::Links;
+use crate::mailbox::Mailbox;
+use crate::relay::ReadBarrier;
+use crate::snapshot::Spool;
+use crate::source::SourceMember;
+use crate::verification::Connection;
+
+pub type Result<T, E = String> = std::result::Result<T, E>;
+
+pub const fn ms(millis: u64) -> Nanos {
+    Nanos(millis * 1_000_000)
+}
+
+/// The services that the driver provides in addition to connections.
+pub struct Services {
+    /// The name and password of a user with the root role, if the source cluster has authentication enabled.
+    pub user: Option<(String, String)>,
+    pub random: fn() -> u64,
+    /// Creates an empty temporary file.
+    pub create_spool: Box<dyn Fn() -> io::Result<Box<dyn Spool>>>,
+}
+
+/// The leader's in-memory state of the move. It is not replicated, so a new leader starts with the defaults.
+#[derive(Default)]
+pub struct LeaderState {
+    /// The number of this mover's claim, or 0 if the claim has been lost.
+    pub owner: u64,
+    /// The latest error of each task that is failing.
+    pub task_errors: BTreeMap<&'static str, String>,
+    /// The current step of the snapshot load, the bytes processed, and the total bytes.
+    pub load_progress: (&'static str, u64, u64),
+    /// Whether an operator command has paused the tasks of the current phase.
+    pub is_paused: bool,
+    /// The latest measured replication lag.
+    pub lag: Option<Nanos>,
+    /// The start time of the lag measurement in progress.
+    pub lagging_since: Option<Nanos>,
+    /// The lag in milliseconds, sampled once per second.
+    pub lag_history: VecDeque<Option<u64>>,
+    /// The member that serves the watch.
+    pub watch_member: Option<usize>,
+    /// The ids of the leases in the local copy, cached while etcd is the primary.
+    pub copied_leases: Option<std::collections::BTreeSet<u64>>,
+    /// The next renewal time of each lease that the mover keeps alive on etcd. `Nanos::MAX` marks a lease that has expired there.
+    pub lease_renewals: Option<BTreeMap<u64, Nanos>>,
+    /// The highest revision that etcd has confirmed during reverse replication.
+    pub replicated_revision: Option<u64>,
+    /// The number of requests to synchronize etcd's leases.
+    pub lease_sync_requests: u64,
+    /// The request number and the revision of the last completed lease synchronization.
+    pub last_lease_sync: (u64, u64),
+    /// Counts the restarts of replication in either direction. Each restart invalidates the last verification.
+    pub restart_count: u64,
+    /// The connections that were open when this mover began its last verification.
+    pub verified_connections: Vec<Connection>,
+    /// The highest revision that the copy had applied, fully or in part, when the watch started.
+    pub resume_revision: u64,
+    /// The alarms on etcd that the mover did not raise.
+    pub foreign_alarms: Vec<String>,
+}
+
+/// The reply to a command that took effect.
+#[derive(Clone, Copy, Debug)]
+pub struct CommitReply {
+    pub revision: u64,
+    pub flags: u16,
+}
+
+type ReplySlot = Rc<RefCell<Option<ToMover>>>;
+
+pub struct Shared {
+    pub config: Config,
+    pub services: Services,
+    pub channels: Arc<MoverChannels>,
+    pub mailbox: Arc<Mailbox>,
+    pub links: Rc<RefCell<Links>>,
+    pub members: RefCell<Vec<SourceMember>>,
+    /// The auth token for etcd, or empty.
+    pub token: RefCell<Vec<u8>>,
+    pub login_lock: Lock,
+    /// Held while leases, the compaction revision or users are copied, so that stale data cannot be committed during a switch.
+    pub copy_lock: Lock,
+    pub leader: RefCell<LeaderState>,
+    pub barrier: RefCell<ReadBarrier>,
+    pub samples: RefCell<Samples>,
+    view: RefCell<AppliedState>,
+    /// The newest move state seen in the applied state or in a reply.
+    move_state: RefCell<MoveState>,
+    reply_slots: RefCell<BTreeMap<u32, ReplySlot>>,
+    last_request_id: Cell<u32>,
+    now: Cell<Nanos>,
+    pub wall_ms: Cell<u64>,
+    turn_count: Cell<u64>,
+    wake_at: Cell<Nanos>,
+    /// Whether a task resumed in the current polling pass. It may have unblocked another task, so another pass is needed.
+    has_progress: Cell<bool>,
+}
+
+impl Shared {
+    pub fn new(
+        config: Config,
+        services: Services,
+        channels: Arc<MoverChannels>,
+        mailbox: Arc<Mailbox>,
+    ) -> Shared {
+        Shared {
+            links: Rc::new(RefCell::new(Links::new(&config))),
+            members: RefCell::new(config.servers.iter().map(|_| SourceMember::default()).collect()),
+            config,
+            services,
+            channels,
+            mailbox,
+            token: RefCell::default(),
+            login_lock: Lock::default(),
+            copy_lock: Lock::default(),
+            leader: RefCell::default(),
+            barrier: RefCell::default(),
+            samples: RefCell::default(),
+            view: RefCell::default(),
+            move_state: RefCell::default(),
+            reply_slots: RefCell::default(),
+            last_request_id: Cell::new(0),
+            now: Cell::new(Nanos(0)),
+            wall_ms: Cell::new(0),
+            turn_count: Cell::new(0),
+            wake_at: Cell::new(Nanos::MAX),
+            has_progress: Cell::new(false),
+        }
+    }
+
+    pub fn begin_turn(&self, now: Nanos, wall_ms: u64) {
+        self.now.set(now);
+        self.wall_ms.set(wall_ms);
+        self.turn_count.set(self.turn_count.get() + 1);
+        let view = self.channels.state();
+        self.update_move_state(&view.move_state);
+        self.view.replace(view);
+    }
+
+    /// Calls `poll_tasks` until no task makes progress. Returns the earliest deadline of any task.
+    pub fn poll_until_idle(&self, mut poll_tasks: impl FnMut()) -> Nanos {
+        loop {
+            self.wake_at.set(Nanos::MAX);
+            poll_tasks();
+            if !self.has_progress.take() {
+                return self.wake_at.get();
+            }
+        }
+    }
+
+    fn update_move_state(&self, move_state: &MoveState) {
+        if move_state.version > self.move_state.borrow().version {
+            self.move_state.replace(move_state.clone());
+        }
+    }
+
+    pub fn on_response(&self, response: ToMover) {
+        if let ToMover::Outcome { id, .. } | ToMover::ReadView { id, .. } = response
+            && let Some(slot) = self.reply_slots.borrow_mut().remove(&id)
+        {
+            slot.replace(Some(response));
+        }
+    }
+
+    pub fn now(&self) -> Nanos {
+        self.now.get()
+    }
+
+    /// This node's applied state.
+    pub fn view(&self) -> Ref<'_, AppliedState> {
+        self.view.borrow()
+    }
+
+    pub fn move_state(&self) -> Ref<'_, MoveState> {
+        self.move_state.borrow()
+    }
+
+    pub fn random_bytes<const N: usize>(&self) -> [u8; N] {
+        let bytes: Vec<u8> =
+            (0..N.div_ceil(8)).flat_map(|_| (self.services.random)().to_le_bytes()).collect();
+        std::array::from_fn(|index| bytes[index])
+    }
+
+    /// Waits until `poll` returns a value.
+    pub async fn wait_for<T>(&self, mut poll: impl FnMut() -> Option<T>) -> T {
+        let value = poll_fn(|_| poll().map_or(Poll::Pending, Poll::Ready)).await;
+        self.has_progress.set(true);
+        value
+    }
+
+    pub async fn wait_until(&self, mut condition: impl FnMut() -> bool) {
+        self.wait_for(|| condition().then_some(())).await;
+    }
+
+    /// Whether `time` has been reached. If not, schedules a turn for that time.
+    pub fn is_past(&self, time: Nanos) -> bool {
+        if time > self.now() {
+            self.wake_at.set(self.wake_at.get().min(time));
+        }
+        time <= self.now()
+    }
+
+    pub async fn sleep(&self, duration: Nanos) {
+        let deadline = self.now().plus(duration);
+        self.wait_until(|| self.is_past(deadline)).await;
+    }
+
+    /// Yields until the next turn, so that the driver can serve connections during a long computation.
+    pub async fn yield_now(&self) {
+        let turn = self.turn_count.get();
+        self.wait_until(|| {
+            self.wake_at.set(self.now());
+            self.turn_count.get() != turn
+        })
+        .await;
+    }
+
+    /// Runs `task` for at most `duration`.
+    pub async fn timeout<T>(&self, duration: Nanos, task: impl Future<Output = T>) -> Option<T> {
+        let timer = async {
+            self.sleep(duration).await;
+            None
+        };
+        or(async { Some(task.await) }, timer).await
+    }
+
+    /// Runs `task` forever, with `interval` between successful runs. The status shows the task's last error until it succeeds or
+    /// calls `clear_error`.
+    pub async fn run_periodically(
+        &self,
+        name: &'static str,
+        interval: Nanos,
+        mut task: impl AsyncFnMut() -> Result<()>,
+    ) {
+        loop {
+            let Err(error) = task().await else {
+                self.clear_error(name);
+                self.sleep(interval).await;
+                continue;
+            };
+            if self.leader.borrow_mut().task_errors.insert(name, error.clone()).is_none() {
+                tracing::warn!("move: {name} has failed, and is tried again: {error}");
+            }
+            self.sleep(ms(100)).await;
+        }
+    }
+
+    pub fn clear_error(&self, name: &'static str) {
+        self.leader.borrow_mut().task_errors.remove(name);
+    }
+
+    fn call_edge(&self, make_request: impl FnOnce(u32) -> ToEdge) -> impl Future<Output = ToMover> {
+        let (id, slot) = (self.last_request_id.get().wrapping_add(1).max(1), ReplySlot::default());
+        self.last_request_id.set(id);
+        self.reply_slots.borrow_mut().insert(id, slot.clone());
+        self.channels.send_to_edge(0, make_request(id));
+        self.wait_for(move || slot.take())
+    }
+
+    /// Returns a read view of the keys that reflects all commands whose reply has arrived.
+    pub async fn read_view(&self) -> Result<Arc<ReadView>> {
+        match self.call_edge(|id| ToEdge::ReadView { id }).await {
+            ToMover::ReadView { view, .. } => Ok(view),
+            _ => Err("this node has not returned a picture of its keys".into()),
+        }
+    }
+
+    /// Proposes a command that needs no claim, and ignores its outcome.
+    pub fn propose_detached(&self, command: &MoveOp) {
+        self.channels.send_to_edge(0, ToEdge::Write { id: 0, payload: command.encode(0) });
+    }
+
+    /// Proposes a command immediately, and returns a future for its reply. Commands take effect in call order.
+    pub fn commit<'a>(&'a self, command: &MoveOp) -> impl Future<Output = Result<CommitReply>> + use<'a> {
+        let (owner, is_claim) = (self.leader.borrow().owner, *command == MoveOp::Claim);
+        let payload = command.encode(owner);
+        let response = self.call_edge(|id| ToEdge::Write { id, payload });
+        async move {
+            let bytes = if let ToMover::Outcome { reply, .. } = response.await { reply } else { None };
+            let reply = bytes.as_deref().and_then(|mut bytes| Reply::decode(&mut bytes));
+            let move_state = reply.and_then(|reply| MoveState::decode(reply.body));
+            move_state.iter().for_each(|move_state| self.update_move_state(move_state));
+            let leader = &mut *self.leader.borrow_mut();
+            match (reply, move_state) {
+                (Some(Reply { status: Status::DiskFull, .. }), _) => Err(Status::DiskFull.to_string()),
+                (Some(Reply { status: Status::Ok, revision, flags, .. }), Some(move_state)) => {
+                    leader.owner = if is_claim { move_state.owner } else { leader.owner };
+                    Ok(CommitReply { revision, flags })
+                }
+                (Some(Reply { status, .. }), Some(move_state)) if move_state.owner == owner => {
+                    Err(match status {
+                        Status::Stale => {
+                            "the step does not fit the phase or the revision of this cluster".into()
+                        }
+                        other => other.to_string(),
+                    })
+                }
+                _ => {
+                    leader.owner = 0;
+                    Err("another node has taken over the move".into())
+                }
+            }
+        }
+    }
+}
+
+/// Runs all tasks concurrently, and returns their results in order.
+pub async fn join_all<T>(tasks: impl IntoIterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    let mut tasks: Vec<_> = tasks.into_iter().map(|task| (Box::pin(task), None)).collect();
+    poll_fn(|context| {
+        for (task, result) in tasks.iter_mut().filter(|(_, result)| result.is_none()) {
+            if let Poll::Ready(value) = task.as_mut().poll(context) {
+                *result = Some(value);
+            }
+        }
+        if tasks.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    tasks.into_iter().filter_map(|(_, result)| result).collect()
+}
+
+/// Mutual exclusion between tasks.
+#[derive(Default)]
+pub struct Lock(Cell<bool>);
+
+pub struct LockGuard<'a>(&'a Lock);
+
+impl Lock {
+    pub async fn lock(&self, shared: &Shared) -> LockGuard<'_> {
+        shared.wait_until(|| !self.0.replace(true)).await;
+        LockGuard(self)
+    }
+}
+
+impl Drop for LockGuard<'_> {
+    fn drop(&mut self) {
+        self.0.0.set(false);
+    }
+}

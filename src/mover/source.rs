@@ -1,0 +1,349 @@
+//! The client for the source cluster: member health, authentication, and the calls that several tasks share.
+
+use futures_lite::future::or;
+use quorate_base::Nanos;
+use quorate_realms::kv::move_state::Phase;
+use quorate_wire::protobuf::{bytes_field, number_in, put_bytes, put_message, put_number};
+use quorate_wire::response::{HEADERS_MAX, take_head};
+
+use crate::links::{Call, CallError, CallSpec, Links};
+use crate::shared::{Result, Shared, join_all, ms};
+
+/// The time limit for an ordinary call.
+pub const CALL_TIMEOUT: Nanos = ms(2000);
+/// The etcd user that the mover creates for the seal.
+pub const SEAL_USER: &str = "quorate-move";
+/// A key for reads that only need the revision.
+pub const PROBE_KEY: &[u8] = b"quorate-move-probe";
+/// The grace period for a pending request after etcd has elected a new leader.
+const ELECTION_GRACE: Nanos = ms(150);
+const METRICS_BYTES_MAX: usize = 8 << 20;
+
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
+pub const TXN: &str = "/etcdserverpb.KV/Txn";
+pub const COMPACT: &str = "/etcdserverpb.KV/Compact";
+pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+pub const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
+pub const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+pub const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
+pub const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
+
+#[derive(Clone, Debug, Default)]
+pub struct MemberStatus {
+    pub cluster_id: u64,
+    pub id: u64,
+    pub revision: u64,
+    pub version: String,
+    pub db_size: u64,
+    pub leader: u64,
+    pub is_learner: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct SourceMember {
+    pub status: Result<MemberStatus>,
+    /// The numbers of other clients' watches and keep-alive streams.
+    pub client_counts: Option<(u64, u64)>,
+    /// Whether the last request for the member's metrics completed in time.
+    pub is_counted: bool,
+}
+
+impl Default for SourceMember {
+    fn default() -> SourceMember {
+        SourceMember {
+            status: Err("it has not been asked yet".into()),
+            client_counts: None,
+            is_counted: false,
+        }
+    }
+}
+
+pub fn build_message(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut out = Vec::new();
+    write(&mut out);
+    out
+}
+
+/// The revision in a response's header.
+pub fn header_revision(response: &[u8]) -> u64 {
+    number_in(bytes_field(response, 1), 3)
+}
+
+/// Encodes a count-only `RangeRequest` for `PROBE_KEY` at `revision`, or at the current revision if that is 0.
+pub fn probe_request(revision: u64) -> Vec<u8> {
+    build_message(|out| {
+        put_bytes(out, 1, PROBE_KEY);
+        put_number(out, 4, revision);
+        put_number(out, 9, 1);
+    })
+}
+
+impl CallError {
+    pub fn contains(&self, text: &str) -> bool {
+        self.text.contains(text)
+    }
+
+    pub fn needs_login(&self) -> bool {
+        ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"]
+            .iter()
+            .any(|text| self.contains(text))
+    }
+
+    pub fn is_compacted(&self) -> bool {
+        self.contains("has been compacted")
+    }
+
+    /// Converts the error into an empty response if it contains `text`.
+    pub fn ignore(self, text: &str) -> Result<Vec<u8>, CallError> {
+        if self.contains(text) { Ok(Vec::new()) } else { Err(self) }
+    }
+}
+
+impl Shared {
+    /// Whether a member is etcd's leader, or `None` if the member is unusable. A usable member responds, belongs to the source
+    /// cluster, is a voter and has a leader.
+    fn is_leader(&self, member: usize) -> Option<bool> {
+        let members = self.members.borrow();
+        let status = members[member].status.as_ref().ok().filter(|_| self.links.borrow().is_ready(member))?;
+        let is_usable =
+            status.cluster_id == self.move_state().cluster_id && status.leader != 0 && !status.is_learner;
+        is_usable.then_some(status.leader == status.id)
+    }
+
+    pub fn usable_members(&self) -> impl Iterator<Item = usize> {
+        (0..self.config.servers.len()).filter(|member| self.is_leader(*member).is_some())
+    }
+
+    /// Returns a usable member, preferably etcd's leader.
+    pub fn best_member(&self) -> Result<usize, &'static str> {
+        self.usable_members()
+            .min_by_key(|member| self.is_leader(*member) != Some(true))
+            .ok_or("no etcd member answers")
+    }
+
+    pub fn start_call(
+        &self,
+        member: usize,
+        path: &str,
+        messages: &[&[u8]],
+        token: &[u8],
+        timeout: Option<Nanos>,
+    ) -> Call {
+        Links::start_call(&self.links, self.now(), member, &CallSpec { path, messages, token, timeout })
+    }
+
+    /// Opens a stream with the current token.
+    pub fn open_stream(&self, member: usize, path: &str, message: &[u8]) -> Call {
+        self.start_call(member, path, &[message], &self.token.borrow(), None)
+    }
+
+    /// The next message of a stream, or `None` at its end.
+    pub async fn next_message(&self, call: &Call, timeout: Nanos) -> Result<Option<Vec<u8>>, CallError> {
+        let message = self.timeout(timeout, self.wait_for(|| call.next_message())).await;
+        message.unwrap_or_else(|| {
+            Err(CallError { url: call.url.clone(), text: "it does not answer in time".into() })
+        })
+    }
+
+    /// Makes one attempt at a call. Returns all its responses.
+    pub async fn call_once(
+        &self,
+        member: usize,
+        path: &str,
+        messages: &[&[u8]],
+        token: &[u8],
+        timeout: Nanos,
+    ) -> Result<Vec<Vec<u8>>, CallError> {
+        let attempt = async {
+            self.wait_until(|| self.links.borrow().has_capacity(member)).await;
+            let call = self.start_call(member, path, messages, token, Some(timeout));
+            self.wait_for(|| call.take_result()).await
+        };
+        let failure =
+            |text: &str| Err(CallError { url: self.config.servers[member].url().into(), text: text.into() });
+        // etcd never responds to a request that it forwarded to a failed leader, so give up soon after a leader change.
+        let leader_changed = async {
+            let leader = || {
+                self.members.borrow()[member]
+                    .status
+                    .as_ref()
+                    .ok()
+                    .map(|status| status.leader)
+                    .filter(|id| *id != 0)
+            };
+            let initial_leader = self.wait_for(leader).await;
+            self.wait_until(|| leader().is_some_and(|current| current != initial_leader)).await;
+            self.sleep(ELECTION_GRACE).await;
+            failure("etcd's leader has changed during the request")
+        };
+        self.timeout(timeout, or(attempt, leader_changed)).await.unwrap_or_else(|| {
+            self.links.borrow_mut().close_if_silent(self.now(), member);
+            failure("it does not answer in time")
+        })
+    }
+
+    /// Makes a call with the mover's credentials. Logs in and retries if etcd requires authentication.
+    pub async fn call_many(
+        &self,
+        member: usize,
+        path: &str,
+        messages: &[&[u8]],
+        timeout: Nanos,
+    ) -> Result<Vec<Vec<u8>>, CallError> {
+        let mut retries = 0;
+        loop {
+            let token = self.token.borrow().clone();
+            match self.call_once(member, path, messages, &token, timeout).await {
+                Err(failure) if failure.needs_login() && retries == 0 => {
+                    self.log_in(member, &token, failure).await?
+                }
+                // A new token is valid at a member only once that member has applied the login.
+                Err(failure) if failure.contains("invalid auth token") && retries < 5 => {
+                    self.sleep(ms(50)).await
+                }
+                result => return result,
+            }
+            retries += 1;
+        }
+    }
+
+    /// Makes a unary call with the mover's credentials.
+    pub async fn call(&self, member: usize, path: &str, message: &[u8]) -> Result<Vec<u8>, CallError> {
+        Ok(self.call_many(member, path, &[message], CALL_TIMEOUT).await?.pop().unwrap_or_default())
+    }
+
+    /// Logs in to replace `rejected_token`, unless another task has already replaced it. Returns `error` if the mover has no
+    /// credentials.
+    pub async fn log_in(
+        &self,
+        member: usize,
+        rejected_token: &[u8],
+        error: CallError,
+    ) -> Result<(), CallError> {
+        let _guard = self.login_lock.lock(self).await;
+        if *self.token.borrow() != rejected_token {
+            return Ok(());
+        }
+        let seal_user = Some((SEAL_USER.to_owned(), self.move_state().password.clone()))
+            .filter(|(_, password)| !password.is_empty());
+        let Some((name, password)) = seal_user.or_else(|| self.services.user.clone()) else {
+            self.token.borrow_mut().clear();
+            return Err(CallError {
+                text: format!("{}; name a user with the role root in `move-user`", error.text),
+                ..error
+            });
+        };
+        let request = build_message(|out| {
+            put_bytes(out, 1, name.as_bytes());
+            put_bytes(out, 2, password.as_bytes());
+        });
+        let response =
+            self.call_once(member, "/etcdserverpb.Auth/Authenticate", &[&request], &[], ms(5000)).await;
+        let response = response
+            .map(|responses| responses.concat())
+            .or_else(|failure| failure.ignore("authentication is not enabled"))?;
+        self.token.replace(bytes_field(&response, 2).to_vec());
+        Ok(())
+    }
+
+    /// Returns etcd's current revision from a linearizable read. On return, the member has applied all earlier writes.
+    pub async fn source_revision(&self, member: usize) -> Result<u64, CallError> {
+        Ok(header_revision(&self.call(member, RANGE, &probe_request(0)).await?))
+    }
+
+    /// Whether authentication is on, and the revision of its users and roles.
+    pub async fn auth_status(&self, member: usize) -> Result<(bool, u64), CallError> {
+        let response = self.call(member, "/etcdserverpb.Auth/AuthStatus", &[]).await?;
+        Ok((number_in(&response, 2) != 0, number_in(&response, 3)))
+    }
+
+    /// Opens a watch on a key range, starting at `revision`. Responses may be fragmented.
+    pub fn watch(&self, member: usize, (key, end): (&[u8], &[u8]), revision: u64) -> Call {
+        let request = build_message(|out| {
+            put_message(out, 1, |out| {
+                put_bytes(out, 1, key);
+                put_bytes(out, 2, end);
+                put_number(out, 3, revision);
+                put_number(out, 8, 1);
+            });
+        });
+        self.open_stream(member, "/etcdserverpb.Watch/Watch", &request)
+    }
+
+    pub async fn refresh_status(&self, member: usize) {
+        let response = self.call(member, "/etcdserverpb.Maintenance/Status", &[]).await;
+        self.members.borrow_mut()[member].status =
+            response.map_err(|failure| failure.text).map(|response| MemberStatus {
+                cluster_id: number_in(bytes_field(&response, 1), 1),
+                id: number_in(bytes_field(&response, 1), 2),
+                revision: header_revision(&response),
+                version: String::from_utf8_lossy(bytes_field(&response, 2)).into_owned(),
+                db_size: number_in(&response, 3),
+                leader: number_in(&response, 4),
+                is_learner: number_in(&response, 10) != 0,
+            });
+    }
+
+    /// Keeps the status of all members current while this node may need them.
+    pub async fn poll_members(&self) {
+        let is_needed = || {
+            let (state, view) = (self.move_state(), self.view());
+            match state.phase {
+                Phase::None => false,
+                Phase::Leading => {
+                    view.leader_epoch.is_some() || state.is_reverse_replicating() && state.sample_interval > 0
+                }
+                _ => true,
+            }
+        };
+        let poll_member = async |member: usize| {
+            loop {
+                self.wait_until(is_needed).await;
+                self.refresh_status(member).await;
+                let has_leader = || self.usable_members().any(|other| self.is_leader(other) == Some(true));
+                self.sleep(ms(50)).await;
+                self.timeout(ms(450), self.wait_until(|| self.is_leader(member).is_none() || !has_leader()))
+                    .await;
+            }
+        };
+        join_all((0..self.config.servers.len()).map(poll_member)).await;
+    }
+
+    /// Counts the other clients of each member from the member's metrics.
+    pub async fn count_clients(&self) {
+        let count = async |member: usize| {
+            let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
+            self.members.borrow_mut()[member].is_counted = page.is_some();
+            let own_watches = u64::from(self.leader.borrow().watch_member == Some(member));
+            let client_counts = page.flatten().as_deref().and_then(parse_client_counts);
+            self.members.borrow_mut()[member].client_counts =
+                client_counts.map(|(watches, streams)| (watches.saturating_sub(own_watches), streams));
+        };
+        join_all((0..self.config.servers.len()).map(count)).await;
+    }
+
+    async fn fetch_metrics(&self, member: usize) -> Option<String> {
+        let (call, mut bytes) = (Links::http_get(&self.links, self.now(), member, "/metrics"), Vec::new());
+        while let Ok(Some(piece)) = self.wait_for(|| call.next_message()).await
+            && bytes.len() < METRICS_BYTES_MAX
+        {
+            bytes.extend(piece);
+        }
+        let mut rest = &bytes[..];
+        let mut response = take_head::<HEADERS_MAX>(&mut rest).ok()??;
+        response.take_body(&mut rest, METRICS_BYTES_MAX).ok()?;
+        let body = if response.body.is_empty() { rest } else { &response.body };
+        Some(String::from_utf8_lossy(body).into_owned())
+    }
+}
+
+/// The numbers of watches and of open keep-alive streams on a metrics page.
+fn parse_client_counts(page: &str) -> Option<(u64, u64)> {
+    let sum_metric = |name: &str, label: &str| {
+        let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).reduce(|a, b| a + b)
+    };
+    let [started, handled] = ["grpc_server_started_total", "grpc_server_handled_total"]
+        .map(|name| sum_metric(name, "\"LeaseKeepAlive\"").unwrap_or(0.0));
+    Some((sum_metric("etcd_debugging_mvcc_watcher_total", "")? as u64, (started - handled) as u64))
+}

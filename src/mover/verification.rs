@@ -1,0 +1,159 @@
+//! Verifies that both clusters hold the same history by comparing their HashKV hashes.
+//!
+//! An etcd cluster restored from a backup can have the same cluster id and revisions but different contents. A restore closes all
+//! connections, so a verification is valid only while the connections that existed at its start stay open.
+
+use quorate_base::Nanos;
+use quorate_bolt::HashKv;
+use quorate_etcd::hash_slice;
+use quorate_realms::kv::HistoryCursor;
+use quorate_realms::kv::move_state::MoveOp;
+use quorate_wire::protobuf::{number_in, put_number};
+
+use crate::links::LinkId;
+use crate::shared::{Result, Shared, join_all, ms};
+use crate::source::{RANGE, build_message, header_revision, probe_request};
+
+/// The interval between two verifications.
+const INTERVAL_MS: u64 = 300_000;
+/// The age at which a verification expires.
+pub const AGE_MAX_MS: u64 = 600_000;
+/// The timeout is long because etcd reads its whole database to compute a hash.
+const HASH_TIMEOUT: Nanos = ms(120_000);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberHash {
+    pub value: u64,
+    pub revision: u64,
+    pub compact_revision: u64,
+}
+
+/// Identifies a period of uninterrupted connection to one etcd member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// Changes whenever the watch or reverse replication restarts.
+    restart_count: u64,
+    pub link: LinkId,
+}
+
+/// Returns `None` unless the member is connected and either the watch or reverse replication is running.
+fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
+    let leader = shared.leader.borrow();
+    let link = shared.links.borrow().shared_id(member)?;
+    (leader.watch_member.is_some() || leader.replicated_revision.is_some())
+        .then_some(Connection { restart_count: leader.restart_count, link })
+}
+
+/// Returns the current connection to `member`, if a verification succeeded during that connection.
+pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection> {
+    let is_equal =
+        shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
+    current_connection(shared, member)
+        .filter(|connection| is_equal && shared.leader.borrow().verified_connections.contains(connection))
+}
+
+/// Whether the member that a switch or rollback would use lacks a valid verification.
+pub fn is_missing(shared: &Shared) -> bool {
+    shared.best_member().is_ok_and(|member| verified_connection(shared, member).is_none())
+}
+
+/// Fetches a member's hash at `revision`, or at the member's current revision if that is 0.
+pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result<MemberHash> {
+    shared.source_revision(member).await?; // The linearizable read makes the member catch up.
+    let request = build_message(|out| put_number(out, 1, revision));
+    let response = shared
+        .call_many(member, "/etcdserverpb.Maintenance/HashKV", &[&request], HASH_TIMEOUT)
+        .await?
+        .concat();
+    Ok(MemberHash {
+        value: number_in(&response, 2),
+        revision: if revision == 0 { header_revision(&response) } else { revision },
+        compact_revision: (number_in(&response, 3) as i64).max(0) as u64,
+    })
+}
+
+/// Runs a verification whenever none is valid or the last one is older than `INTERVAL_MS`.
+pub async fn run(shared: &Shared) {
+    shared
+        .run_periodically("the proof", ms(50), async || {
+            let is_due = shared.move_state().verification.as_ref().is_none_or(|verification| {
+                verification.failure.is_none()
+                    && (is_missing(shared)
+                        || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
+            });
+            if is_due && shared.best_member().is_ok_and(|member| current_connection(shared, member).is_some())
+            {
+                let start = shared.now();
+                let result = verify(shared).await;
+                // A hash is expensive for etcd, so a failed attempt is not repeated at once.
+                shared.sleep(Nanos(shared.now().since(start).0 * u64::from(result.is_err()))).await;
+                result?;
+            }
+            Ok(())
+        })
+        .await;
+}
+
+/// Whether `revision` is the member's compaction revision. Two reads determine this much faster than a hash.
+async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Result<bool> {
+    let is_compacted = async |revision| match shared.call(member, RANGE, &probe_request(revision)).await {
+        Err(failure) if !failure.is_compacted() => Err(failure),
+        result => Ok(result.is_err()),
+    };
+    Ok(!is_compacted(revision.max(1)).await? && (revision < 2 || is_compacted(revision - 1).await?))
+}
+
+async fn verify(shared: &Shared) -> Result<()> {
+    let member = shared.best_member()?;
+    let restart_count = shared.leader.borrow().restart_count;
+    let members: Vec<usize> = shared.usable_members().collect();
+    let connections = members.iter().filter_map(|member| current_connection(shared, *member)).collect();
+    let view = shared.read_view().await?;
+    let compact_revision = view.compacted();
+    let revision = shared.leader.borrow().replicated_revision.unwrap_or(u64::MAX).min(view.revision());
+    if revision < shared.leader.borrow().resume_revision {
+        return Ok(()); // The hash would omit changes that an earlier watch has delivered.
+    }
+    if revision < compact_revision || !has_compacted_to(shared, member, compact_revision).await? {
+        return Ok(()); // The secondary has not replayed a compaction yet.
+    }
+    // For the compaction revision itself, etcd returns the hash that it stored during that compaction.
+    let requests = members
+        .iter()
+        .map(|member| fetch_hash(shared, *member, if revision == compact_revision { 0 } else { revision }));
+    let etcd_hashes = join_all(requests).await.into_iter().collect::<Result<Vec<MemberHash>>>()?;
+    if etcd_hashes.is_empty()
+        || etcd_hashes
+            .iter()
+            .any(|hash| (hash.revision, hash.compact_revision) != (revision, compact_revision))
+    {
+        return Err("the compaction revisions differ for the moment".into());
+    }
+    let (mut hash, mut cursor) = (
+        HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision),
+        HistoryCursor::default(),
+    );
+    while !hash_slice(&view, &mut cursor, &mut hash, revision) {
+        shared.yield_now().await;
+    }
+    let local_hash = u64::from(hash.finish());
+    let failure =
+        members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
+            format!(
+                "at revision {revision}, {} has the hash {} and this cluster has {local_hash}",
+                shared.config.servers[*member].url(),
+                hash.value
+            )
+        });
+    if let Some(error) = &failure {
+        tracing::error!("move: the proof has failed: {error}");
+    }
+    // Record a mismatch even if the watch has restarted, because a divergent copy can make the watch fail repeatedly.
+    if shared.leader.borrow().restart_count == restart_count
+        || failure.is_some() && shared.move_state().is_following()
+    {
+        shared.commit(&MoveOp::Verified { revision, failure }).await?;
+        shared.leader.borrow_mut().verified_connections = connections;
+    }
+    Ok(())
+}

@@ -1,0 +1,55 @@
+//! A ring buffer of recent log lines, for remote viewers.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
+use tracing::Level;
+
+const LINES_MAX: usize = 512;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogLine {
+    pub level: Level,
+    /// The time, formatted.
+    pub time: String,
+    pub text: String,
+}
+
+/// The number of the next line, and the newest lines.
+static LINES: Mutex<(u64, VecDeque<LogLine>)> = Mutex::new((0, VecDeque::new()));
+
+pub fn push(line: LogLine) {
+    let mut lines = LINES.lock().expect("the lock is not poisoned");
+    if lines.1.len() == LINES_MAX {
+        lines.1.pop_front();
+    }
+    lines.1.push_back(line);
+    lines.0 += 1;
+}
+
+/// Returns the next line number and the buffered lines from `number` on.
+pub fn since(number: u64) -> (u64, Vec<LogLine>) {
+    let lines = LINES.lock().expect("the lock is not poisoned");
+    let count = lines.0.saturating_sub(number).min(lines.1.len() as u64) as usize;
+    (lines.0, lines.1.iter().skip(lines.1.len() - count).cloned().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_lines_are_kept() {
+        let (start, _) = since(u64::MAX);
+        for index in 0..LINES_MAX + 1 {
+            push(LogLine { level: Level::INFO, time: String::new(), text: index.to_string() });
+        }
+        let (next, lines) = since(start);
+        assert!(
+            next > start + LINES_MAX as u64
+                && lines.len() == LINES_MAX
+                && lines.last().unwrap().text == "512"
+        );
+        assert!(since(next).1.is_empty());
+    }
+}

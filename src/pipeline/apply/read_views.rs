@@ -1,0 +1,82 @@
+//! Limits the old pages that pictures keep in memory.
+//!
+//! Pictures share these pages, so no single connection can be charged for them. Eviction first makes room for them, as for any
+//! allocation. If that fails, the edges disconnect the readers of old pictures.
+
+use std::sync::Arc;
+
+use quorate_base::Nanos;
+use quorate_doors::{RevokedViews, WeakView};
+use quorate_realms::Machine;
+
+use super::Apply;
+use crate::message::EdgeOut;
+
+const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
+/// A picture is revoked if the node exceeds its heap by this fraction, and the picture may keep as much alive.
+const MEMORY_DIVISOR: u64 = 16;
+
+#[derive(Debug)]
+struct IssuedView {
+    view: WeakView,
+    realm: u8,
+    /// `Machine::superseded_bytes` when the picture was taken. `None`: the whole state was replaced since.
+    superseded_bytes: Option<u64>,
+}
+
+/// The pictures that the edges have received.
+#[derive(Debug, Default)]
+pub(super) struct IssuedViews {
+    views: Vec<IssuedView>,
+    next_check_at: Nanos,
+}
+
+impl IssuedViews {
+    pub fn add<T: Send + Sync + 'static>(&mut self, machine: &Machine, realm: u8, view: &Arc<T>) {
+        // Reads of an unchanged catalog share one picture.
+        let last = self.views.iter().rev().find(|entry| entry.realm == realm);
+        if last.is_some_and(|last| std::ptr::addr_eq(last.view.as_ptr(), Arc::as_ptr(view))) {
+            return;
+        }
+        if self.views.len() == self.views.capacity() {
+            self.views.retain(|entry| entry.view.strong_count() > 0);
+            self.views.reserve(self.views.len());
+        }
+        let view = Arc::<T>::downgrade(view);
+        self.views.push(IssuedView { view, realm, superseded_bytes: Some(machine.superseded_bytes(realm)) });
+    }
+
+    pub fn on_state_replaced(&mut self) {
+        self.views.iter_mut().for_each(|entry| entry.superseded_bytes = None);
+    }
+}
+
+impl Apply {
+    pub(super) fn revoke_views(&mut self) {
+        let (IssuedViews { views, next_check_at }, limits) =
+            (&mut self.reads.issued_views, &self.checkpoint_config.limits);
+        if views.is_empty() || self.now < *next_check_at {
+            return;
+        }
+        *next_check_at = self.now.plus(CHECK_INTERVAL);
+        views.retain(|entry| entry.view.strong_count() > 0);
+        let bytes_max = limits.memory_budget / MEMORY_DIVISOR;
+        // Simulations use a budget of 0 to evict all leaves.
+        if bytes_max == 0 || limits.excess_bytes() <= bytes_max {
+            return;
+        }
+        let is_old = |entry: &&IssuedView| {
+            entry.superseded_bytes.is_none_or(|baseline| {
+                self.machine.superseded_bytes(entry.realm).abs_diff(baseline) > bytes_max
+            })
+        };
+        let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
+        if !old_views.is_empty() {
+            let revoked = Arc::new(RevokedViews::new(old_views));
+            // An edge without room gets them at the next check.
+            for (edge, _) in self.channels.edges.iter_mut().filter(|(edge, _)| edge.free_slots() > 4) {
+                edge.send(EdgeOut::Revoked(revoked.clone()));
+            }
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! Decides when a checkpoint is due, and writes it incrementally.
+
+use std::sync::Arc;
+
+use quorate_base::{Index, Nanos};
+use quorate_journal::message::{Base, StoreIn};
+use quorate_journal::pages::{Extent, Root};
+use quorate_realms::machine::Machine;
+use quorate_state::checkpoint::{CheckpointIndex, CheckpointWriter, WriteStep};
+
+use super::{CheckpointConfig, CheckpointCounters, Pager};
+use crate::message::ApplyOut;
+
+/// The maximum number of extents that have been sent to the store stage but are not yet durable.
+const EXTENTS_IN_FLIGHT_MAX: usize = 16;
+/// Records of at least this average size mostly have their own leaf, so a checkpoint rewrites little unchanged data.
+const LARGE_RECORD_BYTES: u64 = 700;
+/// The disk bandwidth that checkpoints may always use.
+const BASELINE_BYTES_PER_SEC: u64 = 16 << 20;
+/// How many times the dirty statistics are sampled while the log grows by `log_allowance_bytes`.
+const SAMPLES_PER_ALLOWANCE: u64 = 64;
+const STEPS_PER_TURN_MAX: u64 = 6;
+
+pub struct Checkpointer {
+    config: CheckpointConfig,
+    /// The index structure of the newest checkpoint, on which the in-memory state builds.
+    pub checkpoint_index: CheckpointIndex,
+    pub root: Option<Arc<Root>>,
+    /// The state does not fit in memory, or barely fits. While this is set, `dirty_bytes` is updated after every batch.
+    is_memory_low: bool,
+    dirty_bytes: u64,
+    active: Option<ActiveCheckpoint>,
+    /// The index of the newest checkpoint or snapshot, and when it began or was loaded.
+    newest_index: Index,
+    newest_started_at: Nanos,
+    /// Bytes of batches applied since `newest_started_at`.
+    log_bytes: u64,
+    log_bytes_at_sample: u64,
+    /// The value of `log_bytes` when the merge into the checkpoint index began, or 0 during a checkpoint.
+    log_bytes_at_merge: u64,
+    /// A checkpoint is due because of an explicit request, a repair or a retry.
+    is_requested: bool,
+    /// A checkpoint is due because of the `CheckpointLimits` thresholds. Only such a checkpoint has a log allowance.
+    is_frequent: bool,
+    /// The earliest start of the next checkpoint, used to back off after a failure or a repair.
+    not_before: Nanos,
+    has_failed: bool,
+}
+
+struct ActiveCheckpoint {
+    base: Base,
+    writer: CheckpointWriter,
+    is_frequent: bool,
+    /// The store stage knows the checkpoint's size, and paces the log and the checkpoint against each other.
+    is_planned: bool,
+    /// The store stage has been instructed to write at full speed.
+    is_unthrottled: bool,
+    /// The writer is waiting for leaves that it has to relocate.
+    awaits_leaves: bool,
+    in_flight: usize,
+    phase: Phase,
+}
+
+enum Phase {
+    Writing,
+    /// All extents have been submitted. The root is written only once they are durable.
+    Written {
+        extents: Vec<u64>,
+        manifest: Vec<u8>,
+    },
+    Sealing,
+}
+
+impl Checkpointer {
+    pub fn new(config: &CheckpointConfig) -> Checkpointer {
+        Checkpointer {
+            config: config.clone(),
+            root: None,
+            is_memory_low: false,
+            dirty_bytes: 0,
+            checkpoint_index: CheckpointIndex::new(config.extent_bytes),
+            active: None,
+            newest_index: Index(0),
+            newest_started_at: Nanos(0),
+            log_bytes: 0,
+            log_bytes_at_sample: 0,
+            log_bytes_at_merge: 0,
+            is_requested: false,
+            is_frequent: false,
+            not_before: Nanos(0),
+            has_failed: false,
+        }
+    }
+
+    fn counters(&self) -> &CheckpointCounters {
+        &self.config.volume.checkpoints
+    }
+
+    /// The index of the checkpoint that is being written.
+    pub fn active_index(&self) -> Option<Index> {
+        self.active.as_ref().map(|active| active.base.index)
+    }
+
+    /// Records that a snapshot at `index` is on disk, so that no checkpoint root overwrites its file.
+    pub fn on_snapshot(&mut self, index: Index) {
+        self.newest_index = self.newest_index.max(index);
+    }
+
+    /// Resets the checkpointer after the state has been replaced. Returns the index of the abandoned checkpoint, if any.
+    pub fn on_loaded(
+        &mut self,
+        now: Nanos,
+        checkpoint: Option<(CheckpointIndex, Arc<Root>)>,
+    ) -> Option<Index> {
+        let (checkpoint_index, root) = checkpoint.unzip();
+        (self.checkpoint_index, self.root) =
+            (checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes)), root);
+        (self.newest_started_at, self.log_bytes, self.log_bytes_at_sample, self.log_bytes_at_merge) =
+            (now, 0, 0, 0);
+        let abandoned = self.active.take().map(|active| active.base.index);
+        self.publish_metrics();
+        abandoned
+    }
+
+    /// Requests a checkpoint, unless one with an index greater than `above` has already begun.
+    pub fn request(&mut self, above: Index) {
+        if self.newest_index.max(self.active_index().unwrap_or_default()) <= above {
+            (self.is_requested, self.not_before) = (true, Nanos(0));
+        }
+    }
+
+    /// Marks an extent of the newest checkpoint as damaged. Compares the whole `Extent`, because another checkpoint may use the
+    /// same number for different contents.
+    pub fn on_damaged(&mut self, extent: Extent) {
+        if self.root.as_ref().is_some_and(|root| root.extent(extent.number) == Some(extent)) {
+            self.checkpoint_index.on_damaged_extent(extent.number);
+        }
+    }
+
+    /// Requests a checkpoint to replace the damaged extents, once all their leaves have been found.
+    pub fn on_repair_progress(&mut self) {
+        self.is_requested |= !self.checkpoint_index.is_searching()
+            && self.active.is_none()
+            && self.checkpoint_index.damaged_count() > 0;
+        self.wake();
+        self.publish_metrics();
+    }
+
+    /// Resumes the writer after a leaf has been loaded or found damaged.
+    pub fn wake(&mut self) {
+        self.active.iter_mut().for_each(|active| active.awaits_leaves = false);
+    }
+
+    pub fn is_memory_low(&self) -> bool {
+        self.is_memory_low
+    }
+
+    /// Whether a checkpoint is needed to free memory.
+    pub fn has_memory_pressure(&self) -> bool {
+        self.is_memory_low && self.dirty_bytes >= self.config.limits.dirty_bytes_max
+    }
+
+    /// Whether batches must wait for a checkpoint. Dirty bytes may grow in proportion to the checkpoint's progress, up to twice
+    /// their limit. A failed checkpoint never stalls writes, because deletions must proceed when the disk is full.
+    pub fn should_stall_writes(&self) -> bool {
+        let (limit, counters) = (self.config.limits.dirty_bytes_max, self.counters());
+        let (total_bytes, written_bytes) =
+            (counters.running_bytes.read().max(1), counters.running_done_bytes.read());
+        let headroom = || {
+            (u128::from(limit) * u128::from(written_bytes.min(total_bytes)) / u128::from(total_bytes)) as u64
+        };
+        self.has_memory_pressure()
+            && match self.active {
+                Some(_) => self.dirty_bytes >= limit + headroom(),
+                None => self.checkpoint_index.is_merging() && self.dirty_bytes >= 2 * limit,
+            }
+    }
+
+    /// Accounts for an applied batch of `length` bytes, and periodically checks whether a checkpoint is due.
+    pub fn on_batch(&mut self, now: Nanos, length: u64, machine: &Machine) {
+        self.log_bytes += length;
+        self.config.volume.log_bytes.add(length);
+        if self.is_memory_low
+            || self.log_bytes - self.log_bytes_at_sample
+                >= self.config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
+        {
+            self.log_bytes_at_sample = self.log_bytes;
+            self.is_frequent = self.is_worthwhile(now, machine) || self.has_memory_pressure();
+        }
+    }
+
+    /// Whether replaying the log since the last checkpoint would slow down startup, and a checkpoint now is cheap. Scattered
+    /// updates of small records in a large table make a checkpoint expensive, because it then writes many times the bytes of the
+    /// log.
+    fn is_worthwhile(&mut self, now: Nanos, machine: &Machine) -> bool {
+        let (dirty, (records, bytes)) = (self.update_dirty_stats(machine), machine.table_size());
+        let is_slow = dirty.leaves >= self.config.limits.dirty_leaves_max
+            || self.log_bytes >= self.config.limits.log_bytes;
+        let baseline_bytes =
+            now.since(self.newest_started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
+        let is_cheap = bytes >= records * LARGE_RECORD_BYTES
+            || dirty.bytes <= (self.log_bytes / 2 * 3).min(bytes / 4).saturating_add(baseline_bytes);
+        bytes >= self.config.limits.large_state_bytes && is_slow && is_cheap
+    }
+
+    /// Recomputes and publishes the dirty statistics, and updates `is_memory_low`.
+    pub fn update_dirty_stats(&mut self, machine: &Machine) -> quorate_state::table::DirtyStats {
+        let (dirty, limits) = (machine.dirty_stats(), self.config.limits);
+        self.is_memory_low =
+            !limits.fits_in_memory(machine.size().1) || (limits.memory_used)() > limits.memory_budget / 8 * 7;
+        self.dirty_bytes = dirty.bytes;
+        self.counters().changed_leaves.set(dirty.leaves);
+        self.counters().changed_bytes.set(dirty.bytes);
+        dirty
+    }
+
+    /// When a checkpoint at this index may begin, or `Nanos::MAX` if none is due.
+    pub fn next_start_time(&self, index: Index) -> Nanos {
+        let is_due = self.is_requested || self.is_frequent;
+        let is_idle =
+            self.active.is_none() && !self.checkpoint_index.is_merging() && index > self.newest_index;
+        let is_urgent = self.has_memory_pressure() && !self.has_failed;
+        if is_due && is_idle { if is_urgent { Nanos(0) } else { self.not_before } } else { Nanos::MAX }
+    }
+
+    /// Begins a checkpoint. `base` identifies the last batch that `machine` has applied.
+    pub fn begin(&mut self, now: Nanos, base: Base, machine: &mut Machine) {
+        // The disk budget gives the page files 20/7 times the maximum state size, and this checkpoint may use 9/7. The rest is
+        // reserved for receiving a peer's state or rewriting the whole state.
+        let capacity = (self.config.volume.state_max() / 7).saturating_mul(9);
+        machine.flush();
+        let writer = CheckpointWriter::begin(&mut self.checkpoint_index, machine, base.index.0, capacity);
+        let is_frequent = std::mem::take(&mut self.is_frequent);
+        let (phase, [is_planned, is_unthrottled, awaits_leaves]) = (Phase::Writing, [false; 3]);
+        self.active = Some(ActiveCheckpoint {
+            base,
+            writer,
+            is_frequent,
+            is_planned,
+            is_unthrottled,
+            awaits_leaves,
+            in_flight: 0,
+            phase,
+        });
+        (self.is_requested, self.newest_started_at, self.log_bytes, self.log_bytes_at_sample) =
+            (false, now, 0, 0);
+        self.log_bytes_at_merge = 0;
+        self.update_dirty_stats(machine);
+    }
+
+    /// Whether `step` has something to do.
+    pub fn has_work(&self) -> bool {
+        self.active.as_ref().map_or(self.checkpoint_index.is_merging(), |active| match active.phase {
+            _ if self.should_unthrottle(active) => true,
+            Phase::Writing => active.in_flight < EXTENTS_IN_FLIGHT_MAX && !active.awaits_leaves,
+            Phase::Written { .. } => active.in_flight == 0,
+            Phase::Sealing => false,
+        })
+    }
+
+    /// The store stage paces a checkpoint by the growth of the log. That is too slow when dirty leaves are about to stall writes.
+    fn should_unthrottle(&self, active: &ActiveCheckpoint) -> bool {
+        active.is_planned && !active.is_unthrottled && self.has_memory_pressure()
+    }
+
+    /// The number of steps to run in this turn. Pending commands have priority. However, in phases that the store stage does not
+    /// pace, the checkpoint gets more CPU as the log grows. Otherwise each checkpoint would take longer than the previous one.
+    pub fn steps_per_turn(&self, has_pending_commands: bool) -> u64 {
+        let is_paced = self.active.as_ref().is_some_and(|active| active.is_planned);
+        let lag =
+            (self.log_bytes - self.log_bytes_at_merge) / (self.config.limits.log_allowance_bytes / 32).max(1);
+        if self.should_stall_writes() {
+            STEPS_PER_TURN_MAX
+        } else if is_paced {
+            3
+        } else {
+            lag.clamp(u64::from(!has_pending_commands), STEPS_PER_TURN_MAX)
+        }
+    }
+
+    /// Runs one bounded step. Returns a message for the order stage, if any.
+    pub fn step(&mut self, now: Nanos, machine: &mut Machine, pager: &mut Pager) -> Option<ApplyOut> {
+        let should_unthrottle = self.active.as_ref().is_some_and(|active| self.should_unthrottle(active));
+        let Some(active) = &mut self.active else {
+            self.checkpoint_index.merge();
+            return None;
+        };
+        let (base, index) = (active.base, active.base.index);
+        if should_unthrottle {
+            active.is_unthrottled = true;
+            return Some(ApplyOut::Store(StoreIn::Unthrottle { index: Some(index) }));
+        }
+        if let Phase::Written { extents, manifest } = &mut active.phase {
+            let (extents, manifest) = (std::mem::take(extents), std::mem::take(manifest));
+            active.phase = Phase::Sealing;
+            return Some(ApplyOut::Store(StoreIn::CheckpointRoot { base, extents, manifest }));
+        }
+        match active.writer.step(&mut self.checkpoint_index, machine) {
+            WriteStep::More => None,
+            WriteStep::NeedsLeaves(awaits_leaves, leaves) => {
+                active.awaits_leaves = awaits_leaves;
+                pager.prefetch(&leaves);
+                None
+            }
+            WriteStep::Planned(total_bytes) => {
+                active.is_planned = true;
+                // After a long interval, the allowance shrinks from one checkpoint to the next instead of all at once.
+                let allowance =
+                    active.is_frequent.then_some(self.config.limits.log_allowance_bytes.max(total_bytes / 4));
+                self.counters().running_bytes.set(total_bytes);
+                Some(ApplyOut::Store(StoreIn::CheckpointBegin {
+                    index,
+                    total_bytes,
+                    log_allowance_bytes: allowance,
+                    parent: self.root.clone(),
+                }))
+            }
+            WriteStep::Extent(number, block) => {
+                active.in_flight += 1;
+                Some(ApplyOut::Store(StoreIn::WriteExtent { index, number, block }))
+            }
+            WriteStep::Done { manifest, extents } => {
+                active.phase = Phase::Written { extents, manifest };
+                None
+            }
+            WriteStep::TableReplaced => self.abandon(now),
+        }
+    }
+
+    pub fn on_written(&mut self, index: Index) {
+        if let Some(active) = self.active.as_mut().filter(|active| active.base.index == index) {
+            active.in_flight = active.in_flight.saturating_sub(1);
+            self.counters().written_bytes.add(self.config.extent_bytes);
+            self.counters().running_done_bytes.add(self.config.extent_bytes);
+        }
+    }
+
+    /// Completes the active checkpoint after the store stage has sealed its root. Returns the message for the order stage.
+    pub fn commit(&mut self, now: Nanos, root: Arc<Root>, machine: &mut Machine) -> Option<ApplyOut> {
+        let is_sealed = |active: &mut ActiveCheckpoint| matches!(active.phase, Phase::Sealing);
+        let Some(ActiveCheckpoint { base, writer, .. }) = self.active.take_if(is_sealed) else {
+            return self.abandon(now);
+        };
+        writer.commit(&mut self.checkpoint_index);
+        self.config
+            .leaf_reader(&root)
+            .inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));
+        (self.root, self.log_bytes_at_merge, self.newest_index) =
+            (Some(root.clone()), self.log_bytes, self.newest_index.max(base.index));
+        self.has_failed = false;
+        self.counters().completed.add(1);
+        self.config.volume.checkpoint_times.record(now.since(self.newest_started_at));
+        if self.checkpoint_index.damaged_count() > 0 && !self.is_requested {
+            (self.is_requested, self.not_before) = (true, self.retry_at(now));
+        }
+        self.publish_metrics();
+        Some(ApplyOut::Snapshot { base, length: root.total_bytes(), root: Some(root) })
+    }
+
+    /// Abandons the active checkpoint, if any, and schedules a retry. Returns the message for the order stage.
+    pub fn abandon(&mut self, now: Nanos) -> Option<ApplyOut> {
+        let ActiveCheckpoint { base, writer, .. } = self.active.take()?;
+        writer.abandon(&mut self.checkpoint_index);
+        self.counters().abandoned.add(1);
+        (self.is_requested, self.not_before, self.has_failed) = (true, self.retry_at(now), true);
+        self.publish_metrics();
+        Some(ApplyOut::SnapshotFailed { index: base.index })
+    }
+
+    /// Backs off for eight times the estimated duration of the last attempt, between 1 and 30 seconds.
+    fn retry_at(&self, now: Nanos) -> Nanos {
+        let backoff = Nanos::for_bytes(8 * self.counters().running_done_bytes.read(), 256 << 20);
+        now.plus(backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)))
+    }
+
+    fn publish_metrics(&self) {
+        let counters = self.counters();
+        counters.used_bytes.set(self.checkpoint_index.bytes());
+        counters.damaged_strips.set(self.checkpoint_index.damaged_count() as u64);
+        if self.active.is_none() {
+            counters.running_bytes.set(0);
+            counters.running_done_bytes.set(0);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Repairs the leaves of damaged extents from the copy in memory, by rereading the disk, or from a peer.
+
+use std::collections::BTreeMap;
+
+use quorate_base::Nanos;
+use quorate_journal::pages::Root;
+use quorate_state::checkpoint::{CheckpointIndex, StateParts, SuspectLeaf};
+use quorate_state::table::LeafRequest;
+
+use super::Pager;
+
+/// The interval between repeated requests to peers for the same leaf.
+const RETRY_INTERVAL: Nanos = Nanos(100_000_000);
+/// The maximum number of peer requests per turn. Leaves that block a command or query are exempt.
+const REQUESTS_PER_TURN: usize = 32;
+/// The search for affected leaves pauses while this many are under repair.
+const SUSPECTS_MAX: usize = 4096;
+/// The maximum number of damaged leaves that `status` lists.
+const REPORTED_LOCATIONS_MAX: usize = 8;
+
+#[derive(Default)]
+pub struct LeafRepairer {
+    /// Leaves in damaged extents that are not yet marked for rewriting by the next checkpoint. Sorted by offset.
+    suspects: Vec<SuspectLeaf>,
+    /// Leaves that cannot be read from disk, keyed by offset.
+    corrupt: BTreeMap<u64, CorruptLeaf>,
+    /// When to check the suspects again.
+    next_check_at: Nanos,
+}
+
+struct CorruptLeaf {
+    leaf: LeafRequest,
+    found_at: Nanos,
+    /// When the leaf was last requested from the peers, if ever.
+    requested_at: Option<Nanos>,
+}
+
+impl LeafRepairer {
+    pub fn corrupt_count(&self) -> u64 {
+        self.corrupt.len() as u64
+    }
+
+    /// Describes the file and offset of the first few corrupt leaves.
+    pub fn corrupt_locations(&self, root: &Root) -> Vec<String> {
+        let extents = self.corrupt.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
+        extents
+            .take(REPORTED_LOCATIONS_MAX)
+            .map(|extent| format!("{} at offset {}", extent.file, extent.offset + extent.skip as u64))
+            .collect()
+    }
+
+    /// The offsets of the leaves that were found to be corrupt before `time`.
+    pub fn corrupt_before(&self, time: Nanos) -> impl Iterator<Item = u64> {
+        self.corrupt
+            .values()
+            .filter(move |corrupt| corrupt.found_at < time)
+            .map(|corrupt| corrupt.leaf.offset())
+    }
+
+    /// Rechecks the suspects in the next turn, for example because a leaf has been loaded.
+    pub fn wake(&mut self) {
+        self.next_check_at = Nanos(0);
+    }
+
+    /// Whether `turn` has nothing to do, now or later.
+    pub fn is_idle(&self, checkpoint_index: &CheckpointIndex, pager: &Pager) -> bool {
+        self.suspects.is_empty()
+            && self.corrupt.is_empty()
+            && pager.corrupt.is_empty()
+            && !checkpoint_index.is_searching()
+    }
+
+    /// Runs a bounded amount of repair work. `send_request` sends a request to the peers. Returns the time of the next turn.
+    pub fn turn(
+        &mut self,
+        now: Nanos,
+        (checkpoint_index, pager): (&mut CheckpointIndex, &mut Pager),
+        parts: &mut impl StateParts,
+        mut send_request: impl FnMut(u64, Vec<u8>),
+    ) -> Nanos {
+        for leaf in pager.corrupt.drain(..) {
+            if !self.suspects.iter().any(|suspect| suspect.leaf_request() == leaf) {
+                checkpoint_index.on_damaged_leaf(leaf.leaf_ref.location);
+            }
+            self.corrupt.entry(leaf.offset()).or_insert(CorruptLeaf {
+                leaf,
+                found_at: now,
+                requested_at: None,
+            });
+            self.next_check_at = now;
+        }
+        let is_searching = checkpoint_index.is_searching()
+            && checkpoint_index.has_index()
+            && self.suspects.len() < SUSPECTS_MAX;
+        if is_searching {
+            let count_before = self.suspects.len();
+            checkpoint_index.search(&mut self.suspects);
+            if self.suspects.len() > count_before || !checkpoint_index.is_searching() {
+                self.suspects.sort_by_key(|suspect| suspect.leaf_request().offset());
+                self.suspects.dedup_by_key(|suspect| suspect.leaf_request().offset());
+                self.next_check_at = now;
+            }
+        }
+        if self.next_check_at <= now {
+            self.next_check_at = now.plus(RETRY_INTERVAL);
+            self.suspects.retain(|suspect| !checkpoint_index.mark_for_rewrite(parts, suspect));
+            // A corrupt leaf that is no longer a suspect has since been replaced, or is in memory after all.
+            let is_suspect = |offset: &u64| {
+                self.suspects.binary_search_by_key(offset, |suspect| suspect.leaf_request().offset()).is_ok()
+            };
+            let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
+                !pager.is_corrupt(*offset) || !checkpoint_index.is_searching() && !is_suspect(offset)
+            };
+            let resolved: Vec<u64> =
+                self.corrupt.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
+            resolved.into_iter().for_each(|offset| pager.complete(offset));
+            self.request_from_peers(now, pager, &mut send_request);
+        }
+        if is_searching { now } else { self.next_check_at }
+    }
+
+    fn request_from_peers(
+        &mut self,
+        now: Nanos,
+        pager: &mut Pager,
+        send_request: &mut impl FnMut(u64, Vec<u8>),
+    ) {
+        let mut request_count = 0;
+        for suspect in &self.suspects {
+            let offset = suspect.leaf_request().offset();
+            let Some(corrupt) = self.corrupt.get_mut(&offset) else {
+                pager.prefetch(&[suspect.leaf_request()]);
+                continue;
+            };
+            if corrupt.requested_at.is_none_or(|requested_at| now >= requested_at.plus(RETRY_INTERVAL))
+                && (request_count < REQUESTS_PER_TURN || pager.has_waiter_for(offset))
+            {
+                if corrupt.requested_at.replace(now).is_none() {
+                    let key =
+                        suspect.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
+                    tracing::error!(
+                        key,
+                        "the leaf that begins with this key is damaged; asking the peers for it. Check the disk"
+                    );
+                }
+                request_count += 1;
+                send_request(offset, suspect.repair_request());
+            }
+        }
+    }
+
+    /// Handles a peer's response. Returns the leaf if the response repaired it.
+    pub fn on_response(
+        &mut self,
+        (checkpoint_index, pager): (&CheckpointIndex, &mut Pager),
+        parts: &mut impl StateParts,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Option<LeafRequest> {
+        let suspect = self
+            .suspects
+            .iter()
+            .find(|suspect| suspect.leaf_request().offset() == offset && self.corrupt.contains_key(&offset));
+        let suspect = suspect.filter(|suspect| pager.loader.repair(parts, suspect, bytes))?;
+        checkpoint_index.mark_for_rewrite(parts, suspect);
+        self.corrupt.remove(&offset);
+        pager.complete(offset);
+        self.next_check_at = Nanos(0);
+        Some(suspect.leaf_request())
+    }
+}

@@ -1,0 +1,98 @@
+//! Holds reads that wait for a write of their own session. Each read is served after that write and before the edge's next write.
+//! A session can therefore pipeline its requests, and each read still sees its earlier writes and none of its later writes.
+
+use std::collections::BTreeMap;
+
+use crate::message::{ReadItem, Reads};
+
+/// The deferred reads of one edge.
+#[derive(Debug, Default)]
+pub struct DeferredReads {
+    /// Keyed by the sequence of the awaited write.
+    waiting: BTreeMap<u64, Reads>,
+    /// The sequence of the edge's last applied write.
+    applied_sequence: u64,
+}
+
+impl DeferredReads {
+    /// Defers the reads whose write is not applied yet, and returns the rest.
+    pub fn defer_blocked(&mut self, reads: Reads) -> Reads {
+        let applied_sequence = self.applied_sequence;
+        if reads.items.iter().all(|item| item.after_sequence <= applied_sequence) {
+            return reads;
+        }
+        let Reads { edge_id, items, queries } = reads;
+        let empty_reads = || Reads { edge_id, ..Reads::default() };
+        let (mut ready, mut start) = (empty_reads(), 0);
+        for item in items {
+            let query = &queries[start..item.end as usize];
+            start = item.end as usize;
+            let group = match item.after_sequence {
+                sequence if sequence <= applied_sequence => &mut ready,
+                sequence => self.waiting.entry(sequence).or_insert_with(empty_reads),
+            };
+            group.queries.extend_from_slice(query);
+            group.items.push(ReadItem { end: group.queries.len() as u32, ..item });
+        }
+        ready
+    }
+
+    /// Records that the edge's writes up to `sequence` are applied.
+    pub fn advance_to(&mut self, sequence: u64) {
+        self.applied_sequence = self.applied_sequence.max(sequence);
+    }
+
+    /// Takes reads whose write is applied.
+    pub fn take_ready(&mut self) -> Option<Reads> {
+        let first = self.waiting.first_entry()?;
+        (*first.key() <= self.applied_sequence).then(|| first.remove())
+    }
+
+    pub fn has_ready(&self) -> bool {
+        self.waiting.first_key_value().is_some_and(|(sequence, _)| *sequence <= self.applied_sequence)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reads(items: &[(u64, &str)]) -> Reads {
+        let mut reads = Reads::default();
+        for (tag, &(after, query)) in (0..).zip(items) {
+            reads.queries.extend_from_slice(query.as_bytes());
+            reads.items.push(ReadItem {
+                tag,
+                realm: 1,
+                end: reads.queries.len() as u32,
+                after_sequence: after,
+                ..ReadItem::default()
+            });
+        }
+        reads
+    }
+
+    fn tagged_queries(reads: &Reads) -> Vec<(u64, &str)> {
+        let mut start = 0;
+        let tagged_query = |item: &ReadItem| {
+            let offset = std::mem::replace(&mut start, item.end as usize);
+            (item.tag, std::str::from_utf8(&reads.queries[offset..item.end as usize]).unwrap())
+        };
+        reads.items.iter().map(tagged_query).collect()
+    }
+
+    #[test]
+    fn each_read_waits_only_for_its_own_write() {
+        let mut deferred = DeferredReads::default();
+        deferred.advance_to(4);
+        let ready = deferred.defer_blocked(reads(&[(0, "a"), (5, "bb"), (4, "c"), (7, "d"), (5, "eee")]));
+        assert_eq!(tagged_queries(&ready), [(0, "a"), (2, "c")]);
+        assert!(!deferred.has_ready() && deferred.take_ready().is_none());
+        deferred.advance_to(5);
+        assert_eq!(tagged_queries(&deferred.take_ready().unwrap()), [(1, "bb"), (4, "eee")]);
+        assert!(deferred.take_ready().is_none());
+        deferred.advance_to(9);
+        assert_eq!(tagged_queries(&deferred.take_ready().unwrap()), [(3, "d")]);
+        assert_eq!(tagged_queries(&deferred.defer_blocked(reads(&[(8, "f")]))), [(0, "f")]);
+    }
+}

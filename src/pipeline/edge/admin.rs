@@ -1,0 +1,104 @@
+//! Passes operator requests from the admin thread to an edge's event loop, such as listing the most expensive connections or
+//! closing a connection.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use quorate_base::ConnId;
+use quorate_doors::{ClientInfo, WriteHeader};
+
+/// The metric by which connections are ranked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SortKey {
+    /// Requests per second since the previous listing.
+    #[default]
+    Requests,
+    Watches,
+    /// Bytes that the client has not read yet.
+    Unread,
+}
+
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    pub conn: ConnId,
+    /// The name of its door.
+    pub door: &'static str,
+    pub remote_addr: (IpAddr, u16),
+    pub client: ClientInfo,
+    /// Requests per second.
+    pub request_rate: u64,
+    pub unread_bytes: usize,
+}
+
+/// The most expensive connections, and the number of connections per door.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionList {
+    pub rows: Vec<ConnectionInfo>,
+    pub count_by_door: BTreeMap<&'static str, usize>,
+}
+
+#[derive(Debug)]
+pub enum EdgeCommand {
+    Disconnect(ConnId),
+    /// A command whose outcome no client waits for.
+    Write(WriteHeader, Vec<u8>),
+}
+
+#[derive(Debug, Default)]
+pub struct EdgeAdminHandle {
+    /// Incremented by each list request.
+    last_request_id: AtomicU64,
+    sort_key: Mutex<SortKey>,
+    result: Mutex<(u64, ConnectionList)>,
+    has_commands: AtomicBool,
+    commands: Mutex<Vec<EdgeCommand>>,
+}
+
+const NOT_POISONED: &str = "the lock is not poisoned";
+
+impl EdgeAdminHandle {
+    /// Requests a list, which the edge builds over its next turns. The caller must wake the edge's event loop. Only one request
+    /// may be outstanding.
+    pub fn request_list(&self, sort_key: SortKey) -> u64 {
+        *self.sort_key.lock().expect(NOT_POISONED) = sort_key;
+        self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
+    }
+
+    /// Returns `None` if the list is not ready yet.
+    pub fn take_list(&self, request_id: u64) -> Option<ConnectionList> {
+        let mut result = self.result.lock().expect(NOT_POISONED);
+        (result.0 >= request_id).then(|| std::mem::take(&mut result.1))
+    }
+
+    /// Queues a command for the edge. The caller must wake the edge's event loop.
+    pub fn send(&self, command: EdgeCommand) {
+        let mut commands = self.commands.lock().expect(NOT_POISONED);
+        commands.push(command);
+        self.has_commands.store(true, Ordering::Relaxed);
+    }
+
+    /// The edge polls this id to detect a new list request.
+    pub(super) fn last_request_id(&self) -> u64 {
+        self.last_request_id.load(Ordering::Acquire)
+    }
+
+    pub(super) fn sort_key(&self) -> SortKey {
+        *self.sort_key.lock().expect(NOT_POISONED)
+    }
+
+    pub(super) fn publish_list(&self, request_id: u64, list: ConnectionList) {
+        *self.result.lock().expect(NOT_POISONED) = (request_id, list);
+    }
+
+    pub(super) fn take_commands(&self) -> Vec<EdgeCommand> {
+        // The flag only avoids locking in every turn. It is written under the mutex, which orders access to the commands.
+        if !self.has_commands.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let mut commands = self.commands.lock().expect(NOT_POISONED);
+        self.has_commands.store(false, Ordering::Relaxed);
+        std::mem::take(&mut *commands)
+    }
+}

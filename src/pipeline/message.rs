@@ -1,0 +1,447 @@
+//! The messages that stages exchange over channels. A message batches one turn's output of its sender.
+
+use std::sync::Arc;
+
+use quorate_base::{
+    Block, BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
+    Verdict,
+};
+pub use quorate_doors::{ClusterView, ReadItem};
+use quorate_journal::Batch;
+use quorate_journal::message::{Base, Slack, StoreIn};
+use quorate_journal::pages::{Extent, Root};
+use quorate_observe::{Trace, TraceQuery};
+pub use quorate_realms::Member;
+use quorate_realms::catalog;
+use quorate_realms::kv::ReadView;
+use quorate_realms::tree;
+use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
+
+/// Commands from one edge to order, with their envelopes filled in and ready for the log.
+#[derive(Debug, Default)]
+pub struct Proposals {
+    pub origin: Origin,
+    /// Sequence of the first command; the others follow without a gap.
+    pub first_sequence: u64,
+    pub count: u32,
+    /// The encoded commands, concatenated.
+    pub commands: Vec<u8>,
+}
+
+/// A message from an edge to the order stage.
+#[derive(Debug)]
+pub enum EdgeIn {
+    Proposals(Proposals),
+    /// Linearizable reads. Order obtains a read index for them and then passes them to apply.
+    Reads(Reads),
+    /// The (realm, id) of sessions and leases whose clients have sent a keep-alive.
+    KeepAlives(Vec<(u8, u64)>),
+    /// A client's request for a membership change or leadership transfer. The edge identifies the request by `tag`.
+    MemberChange {
+        tag: u64,
+        change: MemberChange,
+    },
+}
+
+/// Queries from one edge. Linearizable queries go to order, and local queries go directly to apply.
+#[derive(Debug, Default)]
+pub struct Reads {
+    pub edge_id: u8,
+    pub items: Vec<ReadItem>,
+    /// The queries, one after the other, each encoded as its realm defines.
+    pub queries: Vec<u8>,
+}
+
+impl Reads {
+    /// The encoded query of the item at `index`.
+    pub fn query(&self, index: usize) -> &[u8] {
+        let start = index.checked_sub(1).map_or(0, |previous| self.items[previous].end as usize);
+        &self.queries[start..self.items[index].end as usize]
+    }
+}
+
+/// A message from the order or apply stage to an edge.
+#[derive(Debug)]
+pub enum EdgeOut {
+    Outcomes(Outcomes),
+    ReadResponses(ReadResponses),
+    /// Whether this node is in contact with a leader that a quorum follows. If false, doors do not confirm clients' heartbeats.
+    Serving(bool),
+    /// The leader, the members and other cluster status that doors report to clients.
+    ClusterView(Arc<ClusterView>),
+    /// Tags of linearizable reads that could not be confirmed, since there was no leader for too long.
+    ReadsFailed(Vec<u64>),
+    /// The (realm, id) of sessions or leases that received a keep-alive but no longer exist.
+    Expired(Vec<(u8, u64)>),
+    /// Memory is short, and these pictures keep too much of it.
+    Revoked(Arc<quorate_doors::RevokedViews>),
+    /// The result of a client's `MemberChange`.
+    MemberChangeResult {
+        tag: u64,
+        verdict: Verdict,
+    },
+    /// The state was replaced by a snapshot, so this node has missed the changes in between. This edge's commands below
+    /// `below_sequence` get no outcome, and their clients receive an "unknown result" error.
+    OutcomesUnknown {
+        below_sequence: u64,
+    },
+}
+
+/// The results of one batch for one edge. The edge delivers the changes to watchers before it delivers the outcomes to clients.
+#[derive(Clone, Debug, Default)]
+pub struct Outcomes {
+    pub index: Index,
+    /// This edge's commands in the batch, in order, as (sequence, end offset of the reply in `replies`).
+    pub items: Vec<(u64, u32)>,
+    pub replies: Vec<u8>,
+    /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end offset in `bytes`).
+    pub changes: Arc<Changes>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Changes {
+    pub items: Vec<(u8, u32)>,
+    pub bytes: Vec<u8>,
+}
+
+/// The responses to `Reads`. Each item is (tag, end offset of the response in `bytes`).
+#[derive(Clone, Debug, Default)]
+pub struct ReadResponses {
+    /// The last applied index when the state was read.
+    pub index: Index,
+    pub items: Vec<(u64, u32)>,
+    pub bytes: Vec<u8>,
+    /// Responses that are read views instead of bytes, in order and with their tags.
+    pub kv_views: Vec<(u64, Arc<ReadView>)>,
+    /// Views for long tree reads, which the edge executes itself. For these items, `bytes` holds the query.
+    pub tree_views: Vec<(u64, Arc<tree::ReadView>)>,
+    /// The shared response to all catalog queries. Those items have no bytes.
+    pub catalog: Option<Arc<catalog::State>>,
+}
+
+impl EdgeOut {
+    /// The heap memory of the replies and changes in this message.
+    pub fn heap_bytes(&self) -> usize {
+        match self {
+            EdgeOut::Outcomes(outcomes) => outcomes.replies.capacity() + outcomes.changes.bytes.capacity(),
+            EdgeOut::ReadResponses(responses) => responses.bytes.capacity(),
+            _ => 0,
+        }
+    }
+}
+
+/// A message from the order stage to the apply stage.
+#[derive(Debug)]
+pub enum ApplyIn {
+    /// The next committed batches.
+    Committed(Vec<Batch>),
+    /// Local reads must wait for this index. Sent when a node that started without a commit index finds a leader.
+    MinReadIndex(Index),
+    /// Linearizable reads to serve once `index` is applied.
+    ReadAt {
+        index: Index,
+        reads: Vec<Reads>,
+    },
+    /// The current members and other cluster status that doors report to clients.
+    ClusterView(Arc<ClusterView>),
+    /// The epoch in which this node leads, or `None`. Timers restart with their full duration at the epoch's first batch.
+    Leading(Option<Epoch>),
+    /// Leader only: the cluster time `ticks` at `local_time`. Both clocks advance together from that point.
+    Clock {
+        local_time: Nanos,
+        ticks: Nanos,
+    },
+    /// Leader only: the bytes of state that a majority of the nodes can store.
+    QuorumCapacity(u64),
+    /// Leader only: keep-alives for sessions and leases from node `from`, and the cluster time at which they arrived.
+    KeepAlives {
+        from: NodeId,
+        time: Nanos,
+        ids: Vec<(u8, u64)>,
+    },
+    /// Replace the state with the snapshot at `base`. `is_local` means that the snapshot was on this disk at startup.
+    Load {
+        base: Base,
+        length: u64,
+        root: Option<Arc<Root>>,
+        is_local: bool,
+    },
+    /// The result of a snapshot file read requested through `ApplyOut::Store`.
+    SnapshotBytes {
+        index: Index,
+        offset: u64,
+        block: Block,
+    },
+    /// The result of a page file read requested through `ApplyOut::Store`.
+    PagesBytes {
+        request_id: u64,
+        bytes: Vec<u8>,
+    },
+    /// A chunk of the snapshot that apply writes is on the disk.
+    SnapshotWritten {
+        index: Index,
+        slack: Slack,
+    },
+    /// A snapshot that apply wrote was read back.
+    SnapshotSealed {
+        index: Index,
+        verified: bool,
+        root: Option<Arc<Root>>,
+    },
+    /// A checkpoint is due, unless one above this index has begun.
+    Checkpoint {
+        above: Index,
+    },
+    /// Freeze the state for a backup.
+    Freeze(ResultSlot),
+    /// An extent of the checkpoint that apply is writing is durable.
+    ExtentWritten {
+        index: Index,
+    },
+    /// The next checkpoint must rewrite the contents of this extent.
+    ExtentDamaged(Extent),
+    /// Another thread has found these leaves damaged, and waits for their repair.
+    LeavesDamaged(quorate_state::PrefetchSet),
+    /// A peer requests one part of the delta from its checkpoint at `since` to `root`.
+    SendDeltaPart {
+        to: NodeId,
+        root: Arc<Root>,
+        since: Index,
+        part: u64,
+    },
+    /// Start building a checkpoint from a peer's delta, given (attempt id, base). `None` cancels the current attempt.
+    ReceiveDelta(Option<(u32, Base)>),
+    /// The next part of the delta being received.
+    DeltaPart(Vec<u8>),
+    /// A peer requests the records of a leaf that is damaged on its disk.
+    LeafRequest {
+        from: NodeId,
+        offset: u64,
+        request: Vec<u8>,
+    },
+    LeafResponse {
+        from: NodeId,
+        offset: u64,
+        bytes: Vec<u8>,
+    },
+}
+
+/// The progress of an attempt to receive a delta.
+#[derive(Debug)]
+pub enum ReceiveEvent {
+    /// Apply needs the changes after this index.
+    NeedsChangesSince(Index),
+    /// One part has been fully processed.
+    PartConsumed,
+    Store(StoreIn),
+    Failed,
+}
+
+/// A message from the apply stage to the order stage.
+#[derive(Debug)]
+pub enum ApplyOut {
+    /// The last applied index, the last applied sequence of each local edge, and the estimated size of a snapshot.
+    Applied {
+        index: Index,
+        applied_sequences: Vec<(u8, u64)>,
+        state_size: u64,
+    },
+    /// Commands to propose, made by the realms' timers.
+    TimerCommands {
+        count: u32,
+        commands: Vec<u8>,
+    },
+    /// A request to forward to the store stage, such as a snapshot write or read.
+    Store(StoreIn),
+    /// A checkpoint has begun. It ends with either `Snapshot` or `SnapshotFailed`.
+    CheckpointStarted {
+        index: Index,
+    },
+    /// The snapshot at `base` is durable and verified. `root` is set if it is a checkpoint.
+    Snapshot {
+        base: Base,
+        length: u64,
+        root: Option<Arc<Root>>,
+    },
+    ReceiveProgress(u32, ReceiveEvent),
+    /// This checkpoint replaces the snapshot file with the same index, which was too large to load into memory.
+    Converted(Arc<Root>),
+    /// One part of a delta, to send to a peer.
+    DeltaPart {
+        to: NodeId,
+        index: Index,
+        part: u64,
+        bytes: Vec<u8>,
+    },
+    /// The checkpoint at this index cannot be read for a peer.
+    CheckpointUnreadable {
+        index: Index,
+    },
+    /// A request to all peers for the records of a damaged leaf.
+    LeafRequest {
+        offset: u64,
+        request: Vec<u8>,
+    },
+    LeafResponse {
+        to: NodeId,
+        offset: u64,
+        bytes: Vec<u8>,
+    },
+    /// The local state was dropped to free memory for a peer's state, which then failed to load.
+    StateDropped,
+    /// A snapshot was abandoned or failed verification, so its file must be discarded.
+    SnapshotFailed {
+        index: Index,
+    },
+    /// The requested snapshot is loaded and verified, or the current state was newer and was kept.
+    Loaded {
+        base: Base,
+        applied: Index,
+        /// Apply has replaced its state, and dropped the batches in its queue.
+        is_replaced: bool,
+    },
+    /// Both attempts to read the snapshot found damage, or, if `is_unsupported` is set, this build does not know its format. The
+    /// state is unchanged.
+    LoadFailed {
+        base: Base,
+        error: String,
+        is_unsupported: bool,
+    },
+    /// Sessions or leases for which node `to` sent keep-alives, but which no longer exist.
+    Expired {
+        to: NodeId,
+        ids: Vec<(u8, u64)>,
+    },
+    /// The digest of the state at `index`, to compare with the other replicas.
+    Digest {
+        index: Index,
+        digest: u128,
+    },
+    /// The feature level that is in force from here on.
+    FeatureLevel(u16),
+    /// This node must stop, because the log contains a malformed command or a command of a newer release.
+    Halt(String),
+}
+
+/// An operator's request to the order stage.
+#[derive(Clone, Debug)]
+pub enum AdminRequest {
+    Status,
+    Traces(TraceQuery),
+    TransferLeadership(Option<NodeId>),
+    /// Change the members step by step. The response is sent when the last step commits. An empty list cancels the current plan.
+    ChangeMembers(Vec<quorate_base::Step>),
+    Snapshot,
+    Freeze(ResultSlot),
+}
+
+/// The state after a batch, to be written as a snapshot by any thread.
+pub struct FrozenState {
+    pub base: Base,
+    pub encoder: SnapshotEncoder,
+    pub size_calculator: SizeCalculator,
+}
+
+/// A one-shot slot through which the apply stage returns a frozen state.
+#[derive(Clone, Default)]
+pub struct ResultSlot(Arc<std::sync::Mutex<Option<FrozenState>>>);
+
+impl ResultSlot {
+    /// Whether the caller still waits.
+    pub fn is_awaited(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    pub fn put(self, state: FrozenState) {
+        *self.0.lock().expect("no holder of this lock can panic") = Some(state);
+    }
+
+    pub fn take(&self) -> Option<FrozenState> {
+        self.0.lock().expect("no holder of this lock can panic").take()
+    }
+}
+
+impl std::fmt::Debug for ResultSlot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Pickup")
+    }
+}
+
+#[derive(Clone, Debug)]
+pub enum AdminResponse {
+    Status(Box<Status>),
+    Traces(Vec<Trace>),
+    Done,
+    /// The request was proposed at this log index.
+    ProposedAt(Index),
+    Rejected(String),
+}
+
+/// Disk space, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskStatus {
+    /// The size limit of the data directory.
+    pub limit_bytes: u64,
+    pub used_bytes: u64,
+    /// The estimated size of a snapshot of the state.
+    pub state_bytes: u64,
+    /// The largest state that this node's disk can hold.
+    pub state_bytes_max: u64,
+    /// Leader only: commands that add data are rejected, because no majority has space for them.
+    pub rejects_writes: bool,
+    /// The file system had no space for the last file that this node tried to create.
+    pub is_full: bool,
+}
+
+/// The cluster as one node sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    pub node: NodeId,
+    pub cluster: ClusterId,
+    pub leader: Option<NodeId>,
+    /// This node is, or follows, a leader with a quorum. Doors that serve local reads accept clients only then.
+    pub serving: bool,
+    /// The committed configuration records the incarnations of all initial members. Until then, a commit needs all of them
+    /// instead of a majority.
+    pub is_bootstrapped: bool,
+    pub epoch: Epoch,
+    pub commit: Index,
+    /// The commit index that the leader has announced. It is ahead of `commit` while this node catches up.
+    pub leader_commit: Index,
+    pub applied: Index,
+    pub durable: Index,
+    pub last_index: Index,
+    pub base: Index,
+    /// The newest snapshot that was read back and verified; 0 for none.
+    pub snapshot: Index,
+    pub config: Membership,
+    pub incarnation: Incarnation,
+    pub boot: BootCount,
+    /// The feature level in force, and the newest that this build knows.
+    pub level: u16,
+    pub max_level: u16,
+    /// The number of log slots whose content was lost and awaits repair.
+    pub unknown_slots: u64,
+    /// Why no node can be elected, as far as this node knows.
+    pub election_deadlock: Option<String>,
+    pub halt_reason: Option<String>,
+    /// This node was a member, and has been removed.
+    pub removed: bool,
+    pub disk: DiskStatus,
+    /// The values of `CheckpointCounters`.
+    pub checkpoint_metrics: Vec<quorate_observe::Metric>,
+    /// The locations of the first few damaged leaves that await repair.
+    pub damaged_leaves: Vec<String>,
+    /// Bytes of batches that are in memory but not yet on this node's disk.
+    pub unwritten_bytes: u64,
+    /// How long the oldest unwritten batch has waited.
+    pub disk_lag: Nanos,
+    pub replica_stats: quorate_replica::ReplicaStats,
+}
+
+impl Status {
+    /// All members but this one.
+    pub fn other_members(&self) -> Vec<quorate_base::Member> {
+        self.config.members().iter().filter(|member| member.id != self.node).cloned().collect()
+    }
+}

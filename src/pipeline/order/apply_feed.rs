@@ -1,0 +1,169 @@
+//! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from disk.
+
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Index, Nanos, PAGE};
+use quorate_journal::message::StoreIn;
+use quorate_journal::{Batch, flag};
+use quorate_replica::log::Log;
+
+use super::{APPLY_REQUEST_ID, Order};
+use crate::channel::Tx;
+use crate::message::ApplyIn;
+
+/// The maximum number of log reads in flight for apply. Together they cover half of the read-ahead limit.
+const FETCHES_MAX: usize = 8;
+/// Apply's queue holds at most this multiple of the read-ahead limit. The log cache holds at most the same amount of further
+/// batches.
+const QUEUE_LIMIT_FACTOR: usize = 2;
+
+/// The position of the apply stage in the log. Apply receives batches in order and without gaps, and none while it loads a
+/// snapshot. The read-ahead is bounded.
+#[derive(Debug)]
+pub struct ApplyFeed {
+    /// The last batch that apply has reported as applied.
+    applied: Index,
+    /// The last batch that was sent to apply.
+    last_sent: Index,
+    /// The last batch that was requested from the store.
+    last_requested: Index,
+    /// The last batch that was dropped from memory because apply is far behind.
+    last_evicted: Index,
+    /// The number of log reads in flight.
+    fetches_in_flight: usize,
+    at_limit: bool,
+    loading: bool,
+}
+
+impl ApplyFeed {
+    /// Starts above the log's base, whose snapshot must be loaded first.
+    pub fn new(base: Index) -> ApplyFeed {
+        ApplyFeed {
+            applied: base,
+            last_sent: base,
+            last_requested: base,
+            last_evicted: base,
+            fetches_in_flight: 0,
+            at_limit: false,
+            loading: base.0 > 0,
+        }
+    }
+
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// Whether the read-ahead is at its limit, so that the next read waits for progress of apply.
+    pub fn waits_for_apply(&self) -> bool {
+        self.at_limit
+    }
+
+    pub fn on_applied(&mut self, index: Index) {
+        self.applied = self.applied.max(index);
+    }
+
+    pub fn on_fetched(&mut self) {
+        self.fetches_in_flight -= 1;
+    }
+
+    /// Pauses the feed while apply loads a snapshot or waits for one.
+    pub fn set_loading(&mut self, loading: bool) {
+        self.loading = loading;
+    }
+
+    /// Apply has loaded a snapshot. If it has kept its own state instead, it also still has the batches that were sent to it.
+    pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
+        (self.loading, self.applied) = (false, applied);
+        if is_replaced {
+            self.last_sent = applied;
+        }
+    }
+
+    /// Takes the next cached batches up to `commit`, at most `max_batches`.
+    fn take_batches(&mut self, log: &Log, commit: Index, max_batches: usize) -> Vec<Batch> {
+        let indexes = self.last_sent.next().0..=commit.0.min(self.last_sent.0 + max_batches as u64);
+        let batches: Vec<Batch> = indexes.map_while(|index| log.batch(Index(index)).cloned()).collect();
+        self.last_sent = Index(self.last_sent.0 + batches.len() as u64);
+        batches
+    }
+
+    /// Reads up to `limit` bytes ahead of apply, with several reads in flight to keep the disk busy. Batches that did not arrive
+    /// because of damage or a truncation are requested again once no read is in flight.
+    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<StoreIn>) {
+        self.last_requested = if self.fetches_in_flight == 0 {
+            self.last_sent
+        } else {
+            self.last_requested.max(self.last_sent)
+        };
+        let padded_len =
+            |index| log.header(index).map_or(PAGE, |header| (header.length as usize).next_multiple_of(PAGE));
+        let is_missing = |index| {
+            index > log.base().index
+                && log.batch(index).is_none()
+                && !log.is_unknown(index)
+                && index <= commit
+        };
+        let fetch_bytes = limit / (2 * FETCHES_MAX);
+        let mut read_ahead_bytes = log.bytes_between(self.applied, self.last_requested);
+        while self.fetches_in_flight < FETCHES_MAX
+            && read_ahead_bytes < limit
+            && is_missing(self.last_requested.next())
+        {
+            let (from, mut bytes) = (self.last_requested.next(), 0);
+            while is_missing(self.last_requested.next())
+                && (bytes == 0 || bytes + padded_len(self.last_requested.next()) <= fetch_bytes)
+            {
+                self.last_requested = self.last_requested.next();
+                bytes += padded_len(self.last_requested);
+            }
+            read_ahead_bytes += bytes;
+            self.fetches_in_flight += 1;
+            store.send_or_queue(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
+        }
+        self.at_limit = read_ahead_bytes >= limit;
+    }
+}
+
+impl Order {
+    pub(super) fn send_committed_batches(&mut self, now: Nanos) {
+        let (feed, log) = (&mut self.apply_feed, self.replica.log());
+        let commit =
+            if planted::is(Bug::ApplyUncommitted) { log.last_index() } else { self.replica.commit() };
+        feed.at_limit = false;
+        while feed.last_sent < commit && !feed.loading && self.channels.apply.0.free_slots() > 8 {
+            if log.bytes_between(feed.applied, feed.last_sent)
+                >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes
+            {
+                feed.at_limit = true;
+                break;
+            }
+            let batches = feed.take_batches(log, commit, self.limits.apply_batches_max);
+            if batches.is_empty() {
+                feed.read_ahead(log, commit, self.limits.read_ahead_bytes, &mut self.channels.store.0);
+                break;
+            }
+            for batch in &batches {
+                self.timings.on_sent_to_apply(now, batch.index());
+                if batch.has_flag(flag::SNAPSHOT) {
+                    self.snapshots.on_started(batch.index(), log.bytes_above(batch.index()));
+                }
+            }
+            self.channels.apply.0.send_or_queue(ApplyIn::Committed(batches));
+        }
+        self.replica.evict(feed.last_sent);
+        // Apply may fall far behind while it waits for the disk. To bound memory, evict the excess durable batches and reread
+        // them later.
+        feed.last_evicted = feed.last_evicted.max(feed.last_sent);
+        while feed.last_evicted < commit.min(self.replica.durable()) {
+            feed.last_evicted = feed.last_evicted.next();
+            let waiting_bytes = self.replica.log().bytes_between(feed.last_sent, feed.last_evicted);
+            if waiting_bytes > QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes
+                && feed.last_evicted > feed.last_requested
+            {
+                self.replica.evict_batch(feed.last_evicted);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,93 @@
+//! Tests the order stage's feed to apply. The tests hold the other end of each channel.
+
+use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
+use quorate_journal::message::HardState;
+use quorate_journal::{BatchBuilder, SlotState};
+use quorate_replica::{Options, RecoveredState, Replica, Timing};
+
+use super::*;
+use crate::channel::{Rx, channel};
+use crate::order::{OrderChannels, OrderLimits};
+
+/// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns the receivers for apply and
+/// store.
+fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
+    let options = Options {
+        node_id: NodeId(1),
+        cluster: ClusterId(7),
+        timing: Timing::default(),
+        window_bytes: 1 << 20,
+        window_count: 8,
+        unwritten_bytes_max: 1 << 20,
+        cache_bytes: 1 << 20,
+        max_level: 1,
+        seed: 1,
+    };
+    let (config, commit) = (Membership::with_voters(3), Index(log.len() as u64));
+    let hard_state = HardState { config, commit, incarnation: Incarnation(1), ..HardState::default() };
+    let headers = log.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect();
+    let recovered =
+        RecoveredState { hard_state, headers, configs: vec![], leftover_snapshots: vec![], stateless: false };
+    let (to_store, store) = channel(64);
+    let (to_apply, apply) = channel(16);
+    let channels = OrderChannels {
+        edges: vec![],
+        store: (to_store, channel(16).1),
+        apply: (to_apply, channel(16).1),
+        peer: (channel(16).0, channel(16).1),
+        admin_responses: channel(16).0,
+        admin_requests: channel(16).1,
+    };
+    let replica = Replica::new(options, recovered, Nanos(0));
+    (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, store)
+}
+
+/// Regression: each megabyte of log was requested only after the previous one had arrived, so the disk was idle half of the time.
+#[test]
+fn log_read_ahead_is_bounded() {
+    let mut log: Vec<Batch> = Vec::new();
+    for index in 1..=80 {
+        let prev = log.last().map(Batch::chain).unwrap_or_default();
+        let mut builder = BatchBuilder::default();
+        builder.push(&[0; 400_000], 1);
+        log.push(builder.seal(ClusterId(7), Epoch(1), Index(index), prev, 0, 0, Nanos(0)));
+    }
+    let (mut order, mut apply, mut store) = order_with_log(&log);
+    let (mut fetches, mut delivered, mut stall_count) = (Vec::new(), Vec::new(), 0);
+    while delivered.len() < log.len() {
+        order.send_committed_batches(Nanos(1));
+        while let Some(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) = store.try_recv() {
+            fetches.push((from, bytes));
+        }
+        while let Some(ApplyIn::Committed(batches)) = apply.try_recv() {
+            delivered.extend(batches.iter().map(Batch::index));
+        }
+        let prefetched =
+            log[order.apply_feed.applied.0 as usize..order.apply_feed.last_requested.0 as usize].iter();
+        assert!(prefetched.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20 && fetches.len() <= 8);
+        // Complete the reads in reverse order. Apply advances only when no read is in flight.
+        match fetches.pop() {
+            Some((from, bytes)) => {
+                let batches = &log[from.prev().0 as usize..][..bytes / 400_000];
+                assert!(bytes <= 1 << 20);
+                order.apply_feed.on_fetched();
+                order.replica.on_fetched(Nanos(1), APPLY_REQUEST_ID, batches);
+            }
+            None => {
+                assert!(order.apply_feed.at_limit || delivered.len() == log.len());
+                (order.apply_feed.applied, stall_count) =
+                    (*delivered.last().expect("it was given some"), stall_count + 1);
+            }
+        }
+    }
+    assert!(stall_count > 0 && delivered.is_sorted() && delivered[0] == Index(1));
+}
+
+#[test]
+fn batches_are_sent_again_only_if_apply_has_replaced_its_state() {
+    for (is_replaced, expected) in [(false, Index(9)), (true, Index(5))] {
+        let mut feed = ApplyFeed { last_sent: Index(9), ..ApplyFeed::new(Index(5)) };
+        feed.on_loaded(Index(5), is_replaced);
+        assert_eq!(feed.last_sent, expected);
+    }
+}

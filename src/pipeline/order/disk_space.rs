@@ -1,0 +1,163 @@
+//! Decides whether the cluster has disk space for more data. The leader checks before a command enters the log. `apply` never
+//! checks, because it must be deterministic and disks differ between nodes.
+
+use std::sync::Arc;
+
+use quorate_base::Nanos;
+
+use super::Order;
+use crate::message::{ApplyIn, DiskStatus};
+use crate::volume::VolumeStats;
+
+/// Compares the size of the state with the disk space of this node and, on the leader, of a majority.
+#[derive(Debug)]
+pub struct SpaceMonitor {
+    /// Disk space, as measured by the runtime.
+    pub volume: Arc<VolumeStats>,
+    /// The file system is full, although the data directory has not reached its limit.
+    is_disk_full: bool,
+    /// The log has no spare segment.
+    is_log_full: bool,
+    /// The leader transfers leadership if the log is still full at this time.
+    transfer_at: Nanos,
+    /// Bytes that a snapshot of the state would take.
+    state_size: u64,
+    /// Leader only: the largest state that a majority of the nodes can store.
+    quorum_capacity: u64,
+    /// Leader only: whether commands that add data are rejected.
+    rejects_writes: bool,
+}
+
+impl SpaceMonitor {
+    pub fn new() -> SpaceMonitor {
+        SpaceMonitor {
+            volume: Arc::default(),
+            is_disk_full: false,
+            is_log_full: false,
+            transfer_at: Nanos(0),
+            state_size: 0,
+            quorum_capacity: u64::MAX,
+            rejects_writes: false,
+        }
+    }
+
+    pub fn volume(&self) -> Arc<VolumeStats> {
+        self.volume.clone()
+    }
+
+    pub fn set_single_node(&mut self, is_single_node: bool) {
+        self.volume.is_sole_voter.set(is_single_node.into());
+    }
+
+    pub fn set_disk_full(&mut self, is_disk_full: bool) {
+        self.is_disk_full = is_disk_full;
+    }
+
+    pub fn set_state_size(&mut self, bytes: u64) {
+        self.state_size = bytes;
+    }
+
+    pub fn state_size(&self) -> u64 {
+        self.state_size
+    }
+
+    pub fn is_log_full(&self) -> bool {
+        self.is_log_full
+    }
+
+    pub fn set_log_full(&mut self, now: Nanos, is_log_full: bool) {
+        if is_log_full {
+            tracing::warn!("the log is full; writes wait until a snapshot is finished");
+        } else {
+            tracing::warn!("the log has free space again");
+        }
+        self.is_log_full = is_log_full;
+        self.postpone_transfer(now);
+    }
+
+    /// Allows time for a snapshot to free the log before leadership is transferred.
+    pub fn postpone_transfer(&mut self, now: Nanos) {
+        self.transfer_at = now.plus(self.snapshot_backoff());
+    }
+
+    pub fn is_transfer_due(&self, now: Nanos) -> bool {
+        self.is_log_full && now >= self.transfer_at
+    }
+
+    /// Leader only: whether no majority of the nodes has space for new files.
+    pub fn is_exhausted(&self) -> bool {
+        self.quorum_capacity == 0
+    }
+
+    /// The bytes of state that this disk can hold. 0 means that a write ran out of space, and only another write can show whether
+    /// space is available again. A measured capacity is at least 1, because measurements are repeated anyway.
+    pub fn capacity(&self) -> u64 {
+        if self.is_disk_full { 0 } else { self.volume.state_max().max(1) }
+    }
+
+    /// The delay after a snapshot ran out of space, which is several times the estimated time to write a snapshot.
+    pub fn snapshot_backoff(&self) -> Nanos {
+        let backoff = Nanos::for_bytes(8 * self.state_size, 256 << 20);
+        backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000))
+    }
+
+    /// Decides whether to reject commands that add data. Returns true if the capacity has changed.
+    fn update_quorum_capacity(&mut self, capacity: u64) -> bool {
+        // Use hysteresis, so that writes resume only once there is some margin.
+        let limit = if self.rejects_writes { capacity - capacity / 32 } else { capacity };
+        let rejects_writes = capacity == 0 || self.state_size > limit;
+        if rejects_writes != self.rejects_writes {
+            self.rejects_writes = rejects_writes;
+            let (state_size, capacity) = (self.state_size >> 20, capacity >> 20);
+            if rejects_writes {
+                tracing::warn!(
+                    "no majority of the nodes has disk space for more data (the state takes {state_size} MiB, they have room for \
+                     {capacity}): requests that add data are refused; delete data, or give the nodes more space (--disk)"
+                );
+            } else {
+                tracing::info!("there is disk space again: writes are accepted");
+            }
+        }
+        std::mem::replace(&mut self.quorum_capacity, capacity) != capacity
+    }
+}
+
+impl Order {
+    /// Compares the size of the state with what a majority can store. The leader calls this every few milliseconds.
+    pub(super) fn check_capacity(&mut self, now: Nanos) {
+        let capacity = self.replica.quorum_capacity(now);
+        // Other programs may fill a disk temporarily, which must not make apply discard history.
+        if self.disk_space.update_quorum_capacity(capacity) && capacity > 1 {
+            self.channels.apply.0.send_or_queue(ApplyIn::QuorumCapacity(capacity));
+        }
+    }
+
+    /// Transfers leadership if this leader cannot accept writes because its log stays full. That happens when a snapshot runs out
+    /// of space or frees too little. Does nothing if no other node has space, because the change would only disconnect clients.
+    pub(super) fn transfer_if_full(&mut self, now: Nanos) {
+        self.disk_space.postpone_transfer(now);
+        if self.disk_space.is_log_full
+            && self.replica.is_leader()
+            && let Some(transferee) = self.replica.transferee_with_capacity(self.disk_space.state_size)
+        {
+            tracing::warn!(node = %self.replica.node_id(), "this disk is full: transferring leadership to node {transferee}");
+            let _ = self.replica.transfer_leadership(now, transferee);
+        }
+    }
+
+    pub(super) fn disk_status(&self) -> DiskStatus {
+        DiskStatus {
+            limit_bytes: self.disk_space.volume.disk_limit.read(),
+            used_bytes: self.disk_space.volume.used_bytes.read(),
+            state_bytes: self.disk_space.state_size,
+            state_bytes_max: self.replica.capacity(),
+            rejects_writes: self.disk_space.rejects_writes && self.replica.is_leader(),
+            is_full: self.disk_space.is_disk_full,
+        }
+    }
+
+    /// Whether commands that add data are rejected.
+    pub fn rejects_writes(&self) -> bool {
+        self.disk_space.rejects_writes
+    }
+}

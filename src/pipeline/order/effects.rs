@@ -1,0 +1,299 @@
+//! Executes the replica's effects, and runs the maintenance at the end of each turn, such as notifying other stages and recycling
+//! the log.
+
+use std::net::Ipv4Addr;
+
+use quorate_base::planted::{self, Bug};
+use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
+use quorate_journal::message::StoreIn;
+use quorate_observe::SharedHistogram;
+use quorate_replica::{DELTA_LENGTH, Effect, Msg};
+
+use crate::message::{AdminResponse, ApplyIn, EdgeOut};
+use crate::order::digests::DigestVerdict;
+use crate::order::{Order, OrderLimits};
+use crate::peer::{MemberList, PeerIn};
+
+/// The maximum log bytes retained when no member lags. An older base would pin the extents of more checkpoints.
+const RETAINED_BYTES_MAX: u64 = 32 << 20;
+
+impl Order {
+    /// Whether the log accepts only batches that request a snapshot.
+    pub fn is_log_full(&self) -> bool {
+        self.disk_space.is_log_full()
+    }
+
+    pub fn latencies(&self) -> [(&'static str, SharedHistogram); 3] {
+        self.timings.latencies()
+    }
+
+    /// Whether the last turn sent the peers only commit notices, which no node is waiting for.
+    pub fn sent_only_commit_notices(&self) -> bool {
+        self.only_commit_notices
+    }
+
+    /// Sets the key of this node's data directory.
+    pub fn set_key(&mut self, key: Fingerprint) {
+        self.replica.set_key(self.replica.member_id(), key);
+    }
+
+    pub(super) fn on_hello(
+        &mut self,
+        now: Nanos,
+        from: MemberId,
+        peer_state: quorate_replica::PeerState,
+        key: Option<Fingerprint>,
+    ) {
+        if let Err(reason) = self.replica.on_hello(from, peer_state, key)
+            && let Some(suppressed) = self.log_throttle.record(now, "hello", from.id)
+        {
+            tracing::error!(suppressed, "ignoring a peer: {reason}");
+        }
+    }
+
+    pub(super) fn execute_effects(&mut self, now: Nanos) {
+        let mut effects = std::mem::take(&mut self.effects);
+        effects.extend(self.replica.poll_effects());
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Send {
+                    to,
+                    msg: Msg::SnapshotOffer { epoch, is_leader, base, config, config_index, .. },
+                } => {
+                    // Without a file there is nothing to offer yet; the follower is probed again.
+                    if let Some((length, root)) = self.snapshots.file(base.index) {
+                        let length = if root.is_some() { DELTA_LENGTH } else { length };
+                        self.outbox.push((
+                            to,
+                            Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index },
+                        ));
+                    }
+                }
+                Effect::Send { to, msg } => self.outbox.push((to, msg)),
+                Effect::Store(request) => {
+                    if let StoreIn::Append { batch, .. } = &request {
+                        self.timings.on_appended(now, batch, self.replica.is_leader());
+                    }
+                    self.channels.store.0.send_or_queue(request);
+                }
+                Effect::Committed(_) => {}
+                Effect::BecameLeader { epoch } => self.on_leading(now, epoch),
+                Effect::BecameFollower { leader } => self.on_following(leader),
+                Effect::ReadReady { id, index } => {
+                    if let Some(reads) = self.reads.on_confirmed(id) {
+                        self.channels.apply.0.send_or_queue(ApplyIn::ReadAt { index, reads });
+                    }
+                }
+                Effect::ReadFailed { id } => self.reads.on_failed(id),
+                Effect::ReceiveDelta(base) => self.begin_receiving(base),
+                Effect::DeltaPart(bytes) => self.channels.apply.0.send_or_queue(ApplyIn::DeltaPart(bytes)),
+                Effect::LoadSnapshot { base, length } => {
+                    let root = self.transfers.sealed_root.take();
+                    let length = root.as_ref().map_or(length, |root| root.total_bytes());
+                    self.end_receiving(base.index);
+                    self.snapshots.add(base.index, length, root.clone());
+                    self.apply_feed.set_loading(true);
+                    self.channels.apply.0.send_or_queue(ApplyIn::Load {
+                        base,
+                        length,
+                        root,
+                        is_local: false,
+                    });
+                }
+                Effect::Rebased { base, obsolete } => {
+                    self.snapshots.on_rebased(base, obsolete);
+                    if planted::is(Bug::RecycleBeforeSuper) {
+                        self.recycle(base.index);
+                    }
+                }
+                Effect::RemoveSnapshot(index) => {
+                    self.snapshots.remove(index);
+                    self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index });
+                }
+                Effect::DiscardSnapshot(index) => {
+                    self.end_receiving(index);
+                    self.snapshots.remove(index);
+                    self.channels.store.0.send_or_queue(StoreIn::SnapshotDiscard { index });
+                }
+                Effect::LookUpKeys { members } => {
+                    self.channels.peer.0.send_or_queue(PeerIn::LookUpKeys(members))
+                }
+                Effect::Disconnect(id) => self.channels.peer.0.send_or_queue(PeerIn::Disconnect(id)),
+                Effect::Log(message) => tracing::warn!(node = %self.replica.node_id(), "{message}"),
+                Effect::Alarm(reason) => tracing::error!(node = %self.replica.node_id(), "{reason}"),
+                Effect::Halt(reason) => self.halt(reason),
+            }
+        }
+        self.effects = effects;
+    }
+
+    /// Delays local reads until this node has applied the commit index that it first learned from a leader. Otherwise clients
+    /// could mistake a new member's empty state for the cluster's state.
+    fn enable_local_reads(&mut self) {
+        if self.announced.enable_local_reads() {
+            let index = self.replica.leader_commit().max(Index(1));
+            self.channels.apply.0.send_or_queue(ApplyIn::MinReadIndex(index));
+        }
+    }
+
+    pub(super) fn on_leading(&mut self, now: Nanos, epoch: Epoch) {
+        self.enable_local_reads();
+        tracing::info!(node = %self.replica.node_id(), %epoch, "leading");
+        self.queue.clear();
+        self.snapshots.end_request();
+        self.level.begin_epoch();
+        self.next_check_at = now;
+        self.timings.on_leader_change();
+        self.channels.apply.0.send_or_queue(ApplyIn::Leading(Some(epoch)));
+        self.channels
+            .apply
+            .0
+            .send_or_queue(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
+        self.resubmit();
+    }
+
+    pub(super) fn on_following(&mut self, leader: Option<NodeId>) {
+        self.queue.clear();
+        self.timings.on_leader_change();
+        self.channels.apply.0.send_or_queue(ApplyIn::Leading(None));
+        if let Some(leader) = leader {
+            tracing::info!(node = %self.replica.node_id(), %leader, epoch = %self.replica.promised(), "following");
+            self.enable_local_reads();
+            self.resubmit();
+        }
+    }
+
+    /// Sends the commit index to the store stage, at most every 100 ms. The store persists it with its next write, so that this
+    /// node knows it after a restart even without a leader.
+    fn persist_commit_index(&mut self, now: Nanos) {
+        if let Some(commit) = self.replica.persistable_commit()
+            && self.announced.update_commit(now, commit)
+            && !planted::is(Bug::ForgetDecided)
+        {
+            self.channels.store.0.send_or_queue(StoreIn::Committed(commit));
+        }
+    }
+
+    pub(super) fn maintain(&mut self, now: Nanos) {
+        self.persist_commit_index(now);
+        let serving =
+            self.replica.is_serving(now) || (planted::is(Bug::ServeCutOff) && self.announced.is_serving());
+        if self.announced.update_serving(serving) {
+            self.notify_edges(|| EdgeOut::Serving(serving));
+        }
+        if let Some(cluster_view) = self.announced.update_cluster_view(&self.replica, self.level.current()) {
+            self.notify_edges(|| EdgeOut::ClusterView(cluster_view.clone()));
+            self.channels.apply.0.send_or_queue(ApplyIn::ClusterView(cluster_view));
+        }
+        self.disk_space
+            .set_single_node(self.uses_checkpoints() && self.replica.config().members().len() == 1);
+        self.replica.set_capacity(self.disk_space.capacity());
+        if now >= self.next_check_at {
+            self.next_check_at = now.plus(Nanos::from_millis(10));
+            if self.replica.is_leader() {
+                self.check_capacity(now);
+                if self.disk_space.is_transfer_due(now) && !self.snapshots.is_requested() {
+                    self.transfer_if_full(now);
+                }
+            }
+        }
+        self.warn_of_slow_disk(now);
+        self.forward_damage_reports();
+        self.raise_level(now);
+        if self.uses_checkpoints()
+            && self.snapshots.is_due(&self.limits)
+            && let Some(above) = self.snapshots.request_checkpoint_once()
+        {
+            self.channels.apply.0.send_or_queue(ApplyIn::Checkpoint { above });
+        }
+        let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
+        self.replica.set_retention_floors(lagging_floor, transfer_floor);
+        // When the log is full, retain nothing for lagging members. They must fetch a snapshot instead.
+        let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
+        let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
+        let retained_batches = if self.disk_space.is_log_full() {
+            0
+        } else {
+            self.replica.log().tail_len_within(retained_batches, retained_bytes)
+        };
+        if !self.snapshots.is_rebasing()
+            && let Some(base) = self.replica.next_base(retained_batches, !self.disk_space.is_log_full())
+        {
+            self.replica.rebase(now, base);
+            self.execute_effects(now);
+        }
+    }
+
+    /// Removes the log and the snapshots below `base`. This is safe only once `base` is durable in the superblock.
+    pub(super) fn recycle(&mut self, base: Index) {
+        while let Some((new_base, obsolete)) = self.snapshots.complete_rebase(base) {
+            self.channels.store.0.send_or_queue(StoreIn::Recycle { below: new_base.index.next() });
+            obsolete
+                .into_iter()
+                .for_each(|index| self.channels.store.0.send_or_queue(StoreIn::SnapshotRemove { index }));
+        }
+    }
+
+    pub(super) fn notify_edges(&mut self, make_message: impl Fn() -> EdgeOut) {
+        self.channels.edges.iter_mut().for_each(|edge| edge.tx.send_or_queue(make_message()));
+    }
+
+    pub(super) fn announce_members(&mut self) {
+        if !self.announced.update_config(self.replica.config_version()) {
+            return;
+        }
+        let addresses = self.replica.connect_targets().into_iter().filter_map(|member| {
+            let (id, address) = (member.id, &member.address);
+            if !address.contains(':') {
+                tracing::error!(node = %id, address, "this member's address is not of the form host:port");
+                return None;
+            }
+            Some((id, address.clone()))
+        });
+        let others = addresses.collect();
+        let local_addr = self.replica.config().member(self.replica.node_id());
+        let local_addr = local_addr.and_then(|member| {
+            let port = || member.address.rsplit_once(':')?.1.parse().ok();
+            // The port is enough, because the accepting peer sees this node's IP address.
+            member.address.parse().ok().or_else(|| Some((Ipv4Addr::UNSPECIFIED, port()?).into()))
+        });
+        let (member_list, keys) = (MemberList::from_replica(&self.replica), self.replica.keys());
+        self.channels.peer.0.send_or_queue(PeerIn::Members { peers: others, local_addr, member_list, keys });
+        let is_member = self.replica.config().contains(self.replica.member_id());
+        if self.announced.update_membership(is_member) {
+            // The leader ignored this node's commands until now. (Found by the simulator with native clients, seed 42.)
+            self.resubmit();
+        }
+    }
+
+    /// Checks that the replicas' digests for `index` are equal. Halts this replica if it alone differs from two or more that
+    /// agree.
+    pub(super) fn compare_digest(&mut self, from: NodeId, index: Index, digest: u128) {
+        match self.digests.compare(self.replica.node_id(), from, index, digest) {
+            DigestVerdict::Consistent => {}
+            DigestVerdict::Mismatch => tracing::error!(%index, "replicas disagree about the state"),
+            DigestVerdict::Outlier(other_count) => self.halt(format!(
+                "after batch {index} this replica's state differs from that of {other_count} others; it is quarantined. Keep \
+                 its data directory for analysis, wipe it and let the node rejoin"
+            )),
+        }
+    }
+
+    pub(super) fn halt(&mut self, reason: String) {
+        tracing::error!(node = %self.replica.node_id(), "{reason}");
+        if self.halt_reason.is_none() {
+            self.halt_reason = Some(reason);
+            self.channels.peer.0.send_or_queue(PeerIn::Leave);
+            self.notify_edges(|| EdgeOut::Serving(false));
+        }
+    }
+}
+
+impl From<Result<(), quorate_replica::ProposeError>> for AdminResponse {
+    fn from(result: Result<(), quorate_replica::ProposeError>) -> AdminResponse {
+        match result {
+            Ok(()) => AdminResponse::Done,
+            Err(rejection) => AdminResponse::Rejected(rejection.to_string()),
+        }
+    }
+}

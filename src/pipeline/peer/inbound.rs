@@ -1,0 +1,205 @@
+//! Connections that other nodes have dialled, and on which they send.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use quorate_base::ports::Net;
+use quorate_base::{BootCount, ConnId, Fingerprint, Identity, MEMBERS_MAX, MemberId, Nanos, NodeId};
+use quorate_replica::{FRAME_MAX, HELLO_MAX, Hello, Msg};
+
+use super::auth::Nonce;
+use super::link::{Link, LinkState};
+use super::queries::{AdminQuery, QueryState};
+use super::{INCARNATIONS_MAX, NON_MEMBER_LINKS_MAX, PeerOut, Peers, members};
+
+/// A connection that a peer has dialled, and on which it sends.
+#[derive(Debug, Default)]
+pub struct Inbound {
+    pub sender: Option<MemberId>,
+    /// The verified key of the peer's data directory.
+    pub key: Option<Fingerprint>,
+    pub address: Option<IpAddr>,
+    /// The identity from the peer's certificate, or `None` if the connection is not encrypted.
+    pub identity: Option<Arc<Identity>>,
+    pub accepted_at: Nanos,
+    pub partial_frame: Vec<u8>,
+    /// The peer's hello, and the nonce that it was challenged with.
+    pub challenge: Option<(Hello, Nonce)>,
+    /// The state of a query that was sent before any hello.
+    pub query_state: QueryState,
+    /// A query that has yet to be forwarded to the admin port.
+    pub admin_query: Option<AdminQuery>,
+    /// Output that is sent when the send in flight is done.
+    pub reply: Vec<u8>,
+    pub sending: bool,
+}
+
+impl Inbound {
+    pub fn flush_reply(&mut self, conn: ConnId, net: &mut impl Net) {
+        if !self.sending && !self.reply.is_empty() {
+            self.sending = true;
+            net.send(conn, std::mem::take(&mut self.reply));
+        }
+    }
+}
+
+fn has_wrong_key(keys: &[(MemberId, Fingerprint)], from: MemberId, key: Option<Fingerprint>) -> bool {
+    keys.iter().any(|(member, recorded_key)| *member == from && Some(*recorded_key) != key)
+}
+
+impl Peers {
+    pub(super) fn process_bytes(&mut self, inbound: &mut Inbound, bytes: &[u8]) -> Result<(), &'static str> {
+        if inbound.partial_frame.is_empty() {
+            let mut input = bytes;
+            self.process_frames(inbound, &mut input)?;
+            inbound.partial_frame.extend_from_slice(input);
+        } else {
+            inbound.partial_frame.extend_from_slice(bytes);
+            let partial_frame = std::mem::take(&mut inbound.partial_frame);
+            let mut input = &partial_frame[..];
+            self.process_frames(inbound, &mut input)?;
+            let consumed = partial_frame.len() - input.len();
+            inbound.partial_frame = partial_frame;
+            inbound.partial_frame.drain(..consumed);
+        }
+        if inbound.partial_frame.len() > FRAME_MAX + HELLO_MAX {
+            Err("a frame exceeds the size limit")
+        } else {
+            Ok(())
+        }
+    }
+
+    fn process_frames(&mut self, inbound: &mut Inbound, input: &mut &[u8]) -> Result<(), &'static str> {
+        let from = match inbound.sender {
+            Some(from) => from,
+            None => {
+                if self.handle_query(inbound, input)? {
+                    return Ok(());
+                }
+                let Some((mut hello, key)) = self.read_hello(inbound, input)? else { return Ok(()) };
+                hello.address =
+                    hello.address.map(|announced| members::effective_address(announced, inbound.address));
+                self.admit(&hello, key)?;
+                (inbound.sender, inbound.key) = (Some(hello.from), key);
+                hello.from
+            }
+        };
+        let (is_non_member, mut remaining_bytes) = (self.is_non_member(from), input.len());
+        while let Some(msg) = Msg::decode(input)? {
+            if is_non_member {
+                self.charge_non_member(
+                    &msg,
+                    std::mem::replace(&mut remaining_bytes, input.len()) - input.len(),
+                )?;
+            }
+            self.stats.on_received(from.id, &msg);
+            self.notify_order(PeerOut::Message { from, key: inbound.key, msg });
+        }
+        Ok(())
+    }
+
+    /// Admits a peer, unless its key is wrong or its connection is stale. `key` is the key that the peer authenticated with.
+    fn admit(&mut self, hello: &Hello, key: Option<Fingerprint>) -> Result<(), &'static str> {
+        if has_wrong_key(&self.keys, hello.from, key) {
+            return Err(
+                "it claims to be a member, but does not have the key that the configuration records for that member: if \
+                 the file `key` of that member's data directory was lost, format a new directory and replace the member",
+            );
+        }
+        let generation = (hello.peer_state.boot, hello.connection_seq);
+        let existing_index = self.latest_connections.iter().position(|(sender, ..)| *sender == hello.from);
+        // The call of an impostor, which had another key, must not count against the member.
+        if existing_index.is_some_and(|index| {
+            generation < self.latest_connections[index].1 && key == self.latest_connections[index].2
+        }) {
+            return Err(
+                "it has a newer connection, or its data directory was restored from an old copy: if it stays unreachable, \
+                 format a new directory and replace the member",
+            );
+        }
+        // When the list is full, evict the oldest entry, preferring peers that are no longer connected.
+        let is_disconnected = |(sender, ..): &(MemberId, _, _)| {
+            !self.inbounds.values().any(|inbound| inbound.sender == Some(*sender))
+        };
+        let is_full = self.latest_connections.len() >= INCARNATIONS_MAX;
+        let evict_index = existing_index.or_else(|| {
+            is_full.then(|| self.latest_connections.iter().position(is_disconnected).unwrap_or(0))
+        });
+        if let Some(index) = evict_index {
+            self.latest_connections.remove(index);
+        }
+        self.latest_connections.push((hello.from, generation, key));
+        self.notify_order(PeerOut::Hello { from: hello.from, peer_state: hello.peer_state, key });
+        // A peer that has just connected is probably reachable, so dial it now.
+        if let Some(link) = self.links.get_mut(&hello.from.id)
+            && let LinkState::Down { dial_at } | LinkState::Dialling { redial_at: dial_at, .. } =
+                &mut link.state
+        {
+            *dial_at = Nanos(0);
+        }
+        if let Some(address) = hello.address
+            && self.links.len() < MEMBERS_MAX + NON_MEMBER_LINKS_MAX
+        {
+            let new_link = || Link { is_non_member: true, ..Link::new(address.to_string(), Nanos(0)) };
+            self.links.entry(hello.from.id).or_insert_with(new_link);
+        }
+        Ok(())
+    }
+
+    /// The boot count of this member's newest connection. A connection with a lower count is rejected.
+    pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
+        self.latest_connections.iter().find(|(sender, ..)| *sender == member).map(|(_, (boot, _), _)| *boot)
+    }
+
+    /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer
+    /// ones, and promises are valid only if messages arrive in the order in which they were sent.
+    pub(super) fn close_older_connections(&mut self, from: MemberId, net: &mut impl Net) {
+        self.inbounds.retain(|conn, inbound| {
+            let is_older = inbound.sender == Some(from);
+            if is_older {
+                net.close(*conn);
+            }
+            !is_older
+        });
+    }
+
+    /// Closes the connections that were admitted before this node knew their members' keys, and that lack those keys.
+    pub(super) fn close_wrong_key_connections(&mut self, net: &mut impl Net) {
+        self.inbounds.retain(|conn, inbound| {
+            let is_mismatch = inbound.sender.is_some_and(|from| has_wrong_key(&self.keys, from, inbound.key));
+            if is_mismatch {
+                net.close(*conn);
+            }
+            !is_mismatch
+        });
+    }
+
+    pub(super) fn disconnect(&mut self, id: NodeId, net: &mut impl Net) {
+        self.inbounds.retain(|conn, inbound| {
+            let is_target = inbound.sender.is_some_and(|from| from.id == id);
+            if is_target {
+                net.close(*conn);
+            }
+            !is_target
+        });
+    }
+
+    pub(super) fn on_inbound_closed(&mut self, inbound: &Inbound, net: &mut impl Net) {
+        let Some(id) = inbound.sender.map(|from| from.id) else { return };
+        if has_inbound_from(&self.inbounds, id) || !self.links.get(&id).is_some_and(|link| link.is_non_member)
+        {
+            return;
+        }
+        let link = self.links.remove(&id).expect("checked above");
+        if let Some(conn) = link.state.conn() {
+            net.close(conn);
+            self.notify_order(PeerOut::Down { id, refused: false });
+        }
+    }
+}
+
+/// Whether `id` is connected to this node.
+pub fn has_inbound_from(inbounds: &BTreeMap<ConnId, Inbound>, id: NodeId) -> bool {
+    inbounds.values().any(|inbound| inbound.sender.is_some_and(|from| from.id == id))
+}

@@ -1,0 +1,154 @@
+//! Looks up keys for the replica: see `replica::claims`.
+//!
+//! A lookup dials an address that the operator has given, and asks for the members on that connection. Unlike a caller, the
+//! responding node thus cannot choose whom this node takes it for.
+
+use quorate_base::ports::{Net, NetEvent};
+use quorate_base::{ConnId, Identity, Nanos, NodeId, host_of};
+use quorate_replica::KeyReport;
+
+use super::{
+    CHALLENGE_PREFIX, MemberList, PeerOut, PeerQuery, Peers, REDIAL_DELAY_MAX, decode_response, members,
+};
+
+const TIMEOUT: Nanos = Nanos(5_000_000_000);
+/// No list of members is longer.
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Debug, Default)]
+pub struct KeyLookups {
+    /// The addresses of the trusted peers.
+    trusted_peers: Vec<String>,
+    /// They are trusted only while this node joins.
+    is_join_only: bool,
+    pending: Vec<KeyLookup>,
+}
+
+#[derive(Debug, Default)]
+struct KeyLookup {
+    /// `None` for a trusted peer.
+    member: Option<NodeId>,
+    address: String,
+    token: u64,
+    started_at: Nanos,
+    conn: Option<ConnId>,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    is_sending: bool,
+}
+
+impl KeyLookups {
+    /// Ends the lookups that have timed out, and returns the time of the next timeout.
+    pub fn expire(&mut self, now: Nanos, net: &mut impl Net) -> Nanos {
+        let expired = self.pending.extract_if(.., |lookup| now.since(lookup.started_at) >= TIMEOUT);
+        expired.filter_map(|lookup| lookup.conn).for_each(|conn| net.close(conn));
+        self.pending.iter().map(|lookup| lookup.started_at.plus(TIMEOUT)).min().unwrap_or(Nanos::MAX)
+    }
+
+    /// Whether a lookup has output that waits for a send in flight.
+    pub fn is_blocked_on_send(&self) -> bool {
+        self.pending.iter().any(|lookup| !lookup.output.is_empty())
+    }
+}
+
+impl Peers {
+    /// Sets the peer addresses whose nodes may confirm the keys of members.
+    pub fn set_trusted_peers(&mut self, addresses: Vec<String>) {
+        (self.lookups.trusted_peers, self.lookups.is_join_only) = (addresses, false);
+    }
+
+    /// Like `set_trusted_peers`, but only until this node has joined. Later, the addresses may belong to removed members.
+    pub fn set_join_peers(&mut self, addresses: Vec<String>) {
+        (self.lookups.trusted_peers, self.lookups.is_join_only) = (addresses, true);
+    }
+
+    /// Dials these members and the trusted peers.
+    pub(super) fn look_up_keys(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
+        let KeyLookups { trusted_peers, is_join_only, pending } = &mut self.lookups;
+        let trusted_peers = trusted_peers.iter().filter(|_| !*is_join_only || self.member_list.is_joining());
+        let members = members.into_iter().map(|(id, address)| (Some(id), address));
+        for (member, address) in members.chain(trusted_peers.map(|address| (None, address.clone()))) {
+            let is_recent = |lookup: &KeyLookup| {
+                lookup.member == member
+                    && lookup.address == address
+                    && now.since(lookup.started_at) < REDIAL_DELAY_MAX
+            };
+            if !pending.iter().any(is_recent)
+                && let Some(socket_addr) = members::resolve(self.resolver.as_deref(), &address)
+            {
+                self.dial_count += 1;
+                let token = self.dial_count << 8; // The low byte of a link's token is a node id, which is never 0.
+                pending.push(KeyLookup { member, address, token, started_at: now, ..KeyLookup::default() });
+                net.dial(token, socket_addr);
+            }
+        }
+    }
+
+    /// Returns false if the event does not belong to a lookup.
+    pub(super) fn on_lookup_event(&mut self, event: &NetEvent<'_>, net: &mut impl Net) -> bool {
+        let matches_event = |lookup: &KeyLookup| match event {
+            NetEvent::Dialled { token, .. } | NetEvent::DialFailed { token, .. } => lookup.token == *token,
+            _ => lookup.conn.is_some() && lookup.conn == event.conn(),
+        };
+        let Some(index) = self.lookups.pending.iter().position(matches_event) else { return false };
+        let mut lookup = self.lookups.pending.swap_remove(index);
+        let keep_open = match event {
+            NetEvent::Dialled { conn, identity, .. } => {
+                (lookup.conn, lookup.output) = (Some(*conn), PeerQuery::Members.encode());
+                identity.as_deref().is_none_or(|identity| self.is_valid_responder(identity, &lookup))
+            }
+            NetEvent::Bytes { bytes, .. } => {
+                lookup.input.extend_from_slice(bytes);
+                lookup.input.len() <= RESPONSE_BYTES_MAX && self.process_response(&mut lookup)
+            }
+            NetEvent::Sent { .. } => {
+                lookup.is_sending = false;
+                true
+            }
+            _ => return true,
+        };
+        let conn = lookup.conn.expect("the dial has succeeded");
+        if !keep_open {
+            net.close(conn);
+            return true;
+        }
+        if !lookup.is_sending && !lookup.output.is_empty() {
+            lookup.is_sending = true;
+            net.send(conn, std::mem::take(&mut lookup.output));
+        }
+        self.lookups.pending.push(lookup);
+        true
+    }
+
+    /// Whether this certificate is valid for the dialled node.
+    fn is_valid_responder(&self, identity: &Identity, lookup: &KeyLookup) -> bool {
+        match lookup.member {
+            _ if self.verifies_by_host => identity.matches_host(host_of(&lookup.address)),
+            Some(id) => identity.nodes.contains(&id),
+            None => !identity.nodes.is_empty(),
+        }
+    }
+
+    /// Returns true if more input is needed.
+    fn process_response(&mut self, lookup: &mut KeyLookup) -> bool {
+        if let Some(rest) = lookup.input.strip_prefix(CHALLENGE_PREFIX) {
+            if let Some(nonce) = rest.first_chunk() {
+                lookup.output =
+                    PeerQuery::Members.challenge_response(NodeId(0), nonce, self.auth.secrets.as_ref(), None);
+                lookup.input.clear();
+            }
+            return true;
+        }
+        let Some(body) = decode_response(&lookup.input).transpose() else { return true };
+        if let Ok((cluster, members, key)) = body.and_then(MemberList::decode_with_key)
+            && cluster == self.cluster
+        {
+            let address = std::mem::take(&mut lookup.address);
+            self.notify_order(PeerOut::Keys(match lookup.member {
+                Some(id) => KeyReport::Member { id, address, key },
+                None => KeyReport::Trusted { address, key, members },
+            }));
+        }
+        false
+    }
+}

@@ -1,0 +1,83 @@
+//! Limits for guests: authenticated callers whose incarnation the configuration does not record. A guest may be a new member, but
+//! anyone with the secret can invent any number of them.
+
+use std::collections::VecDeque;
+
+use quorate_base::ports::Net;
+use quorate_base::{MEMBERS_MAX, MemberId};
+use quorate_replica::{FRAME_MAX, Msg};
+
+use super::{NON_MEMBER_LINKS_MAX, Peers};
+
+/// All members are guests of a joining node.
+pub const INBOUNDS_MAX: usize = MEMBERS_MAX + NON_MEMBER_LINKS_MAX;
+/// The limit for the incomplete frames of all guests, and again for their messages that wait for the order stage.
+const BYTES_MAX: usize = 3 * FRAME_MAX;
+/// A batch takes whole pages in memory.
+const BATCH_PADDING: usize = 4096;
+
+#[derive(Debug, Default)]
+pub struct NonMemberBudget {
+    channel_capacity: usize,
+    /// Counts all parcels for the order stage.
+    pub message_count: u64,
+    /// The parcel numbers and sizes of the guests' waiting messages, and the sum of the sizes.
+    queued: VecDeque<(u64, usize)>,
+    queued_bytes: usize,
+}
+
+impl NonMemberBudget {
+    pub fn new(channel_capacity: usize) -> NonMemberBudget {
+        NonMemberBudget { channel_capacity, ..NonMemberBudget::default() }
+    }
+}
+
+impl Peers {
+    pub(super) fn is_non_member(&self, node: MemberId) -> bool {
+        self.member_list.0.member(node.id).is_none_or(|member| member.incarnation != node.incarnation)
+    }
+
+    /// Closes the oldest connections while there are too many, and the largest while they hold too much.
+    pub(super) fn evict_non_members(&mut self, net: &mut impl Net) {
+        loop {
+            let non_members = || {
+                self.inbounds
+                    .iter()
+                    .filter(|(_, inbound)| inbound.sender.is_some_and(|sender| self.is_non_member(sender)))
+            };
+            let victim = if non_members().count() > INBOUNDS_MAX {
+                non_members().min_by_key(|(_, inbound)| inbound.accepted_at)
+            } else if non_members().map(|(_, inbound)| inbound.partial_frame.capacity()).sum::<usize>()
+                > BYTES_MAX
+            {
+                non_members().max_by_key(|(_, inbound)| inbound.partial_frame.capacity())
+            } else {
+                None
+            };
+            let Some((&conn, _)) = victim else { return };
+            let inbound = self.inbounds.remove(&conn).expect("found above");
+            net.close(conn);
+            self.on_inbound_closed(&inbound, net);
+        }
+    }
+
+    /// Accounts for a guest's message, which becomes the next parcel. `length` is its size on the wire.
+    pub(super) fn charge_non_member(&mut self, msg: &Msg, length: usize) -> Result<(), &'static str> {
+        let budget = &mut self.non_member_budget;
+        let pending_count = budget.channel_capacity.saturating_sub(self.tx.free_slots()) + self.backlog.len();
+        while let Some(&(sequence, bytes)) = budget.queued.front()
+            && sequence + (pending_count as u64) < budget.message_count
+        {
+            budget.queued.pop_front();
+            budget.queued_bytes -= bytes;
+        }
+        let batches = if let Msg::Append(append) = msg { append.batches.len() } else { 1 };
+        let bytes = length + batches * BATCH_PADDING;
+        if budget.queued_bytes + bytes > BYTES_MAX {
+            return Err("too many messages of nodes that are not members are waiting");
+        }
+        budget.queued.push_back((budget.message_count, bytes));
+        budget.queued_bytes += bytes;
+        Ok(())
+    }
+}

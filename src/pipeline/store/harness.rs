@@ -1,0 +1,118 @@
+//! Runs the store stage on an in-memory disk, for the tests of this crate and of the tools.
+
+use quorate_base::ports::File;
+use quorate_base::{
+    BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, Rng,
+};
+use quorate_journal::message::{HardState, StoreIn, StoreOut};
+use quorate_journal::test_disk::{CrashModel, TestDisk};
+use quorate_journal::{Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, flag, format, open};
+
+use super::Store;
+use crate::channel::{Rx, Tx, channel};
+
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+
+/// A store, its disk, and the other ends of its channels.
+pub struct Harness {
+    pub store: Store,
+    pub disk: TestDisk,
+    pub tx: Tx<StoreIn>,
+    pub rx: Rx<StoreOut>,
+    pub hard_state: HardState,
+    pub now: Nanos,
+    pub outputs: Vec<StoreOut>,
+    pub durable: Index,
+    pub chain: Chain,
+    pub next_index: Index,
+}
+
+pub fn new_disk(voters: u8, params: &Params) -> TestDisk {
+    let mut disk = TestDisk::default();
+    let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
+    format(&mut disk, CLUSTER, member, Membership::with_voters(voters), BootCount(0), params).unwrap();
+    disk
+}
+
+pub fn batch(index: Index, prev: Chain, epoch: u64, bytes: usize) -> Batch {
+    let mut builder = BatchBuilder::default();
+    builder.push(&vec![index.0 as u8; bytes.next_multiple_of(16)], 1);
+    builder.seal(CLUSTER, Epoch(epoch), index, prev, flag::EPOCH_START, 1, Nanos(2))
+}
+
+impl Harness {
+    pub fn new(disk: TestDisk, params: &Params) -> Harness {
+        Harness::open(disk, params).0
+    }
+
+    pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, quorate_journal::RecoveryReport) {
+        let OpenedJournal { hard_state, log, snapshots, report, .. } =
+            open(&mut disk, params, ExpectedOwner::default(), 0).unwrap();
+        let last = log.slots().last().and_then(|slot| slot.header);
+        let chain = last.map_or(log.start().chain, |header| header.chain);
+        let (next_index, durable) = (log.last_index().next(), log.durable());
+        let (tx, store_rx) = channel(64);
+        let (store_tx, rx) = channel(64);
+        let store = Store::new(log, snapshots.into_iter().map(File::Snapshot).collect(), store_rx, store_tx);
+        let now = Nanos(1);
+        (
+            Harness { store, disk, tx, rx, hard_state, now, outputs: Vec::new(), durable, chain, next_index },
+            report,
+        )
+    }
+
+    pub fn turn(&mut self) {
+        // Run two turns with a pause in between, so that an idle store writes its watermark.
+        self.store.turn(self.now, &mut self.disk);
+        self.now = self.now.plus(Nanos::from_millis(10));
+        self.store.turn(self.now, &mut self.disk);
+        while let Some(out) = self.rx.try_recv() {
+            if let StoreOut::Durable { up_to, .. } = out {
+                self.durable = up_to;
+            }
+            self.outputs.push(out);
+        }
+    }
+
+    pub fn append(&mut self, epoch: u64, bytes: usize) -> Batch {
+        let batch = batch(self.next_index, self.chain, epoch, bytes);
+        (self.next_index, self.chain) = (self.next_index.next(), batch.chain());
+        self.tx.send(StoreIn::Append { epoch: Epoch(epoch), batch: batch.clone() });
+        batch
+    }
+
+    /// Completes one request in flight.
+    pub fn complete(&mut self, index: usize) {
+        let event = self.disk.complete(index);
+        self.store.on_disk(self.now, event, &mut self.disk);
+        self.turn();
+    }
+
+    /// Runs until nothing is in flight.
+    pub fn settle(&mut self) {
+        self.turn();
+        while !self.disk.in_flight.is_empty() {
+            self.complete(0);
+        }
+        self.turn();
+    }
+
+    /// Reads all batches and returns the damaged ones. Recovery checks only frames below the watermark, so it misses damaged
+    /// bodies.
+    pub fn find_damage(&mut self) -> Vec<Index> {
+        self.settle();
+        self.outputs.clear();
+        for index in (self.store.log.first_index().0..self.next_index.0).map(Index) {
+            self.tx.send(StoreIn::Fetch { request_id: 1, from: index, bytes: 1 });
+            self.settle();
+        }
+        let damaged =
+            |out: &StoreOut| if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None };
+        self.outputs.iter().filter_map(damaged).collect()
+    }
+
+    pub fn crash(mut self, rng: &mut Rng, mode: CrashModel) -> TestDisk {
+        self.disk.crash(rng, mode);
+        self.disk
+    }
+}

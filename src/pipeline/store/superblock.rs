@@ -1,0 +1,190 @@
+//! Writes the superblock, one generation at a time. The two copies of a generation are written sequentially, so a crash can tear
+//! at most one. Changes that arrive during a write are merged into the next generation, and the last value wins.
+
+use quorate_base::ports::{Disk, File};
+use quorate_base::{Epoch, Index, Membership};
+use quorate_journal::message::{Base, HardState};
+use quorate_journal::{Log, Superblock, Write};
+
+use super::ops::{DiskOps, Op};
+
+#[derive(Debug, Default)]
+pub struct SuperblockWriter {
+    /// The changes for the next generation.
+    pending: Change,
+    in_flight: Option<InFlightWrite>,
+}
+
+/// A reset of the log, so that it begins after the snapshot at `base`.
+#[derive(Debug)]
+pub struct LogReset {
+    pub epoch: Epoch,
+    pub base: Base,
+    /// The configuration at the base, and the index of its batch.
+    pub config: Membership,
+    pub config_index: Index,
+}
+
+#[derive(Debug, Default)]
+struct Change {
+    hard_state: Option<HardState>,
+    truncation: Option<(Epoch, Index)>,
+    reset: Option<LogReset>,
+    file_count: Option<u32>,
+}
+
+#[derive(Debug)]
+struct InFlightWrite {
+    superblock: Superblock,
+    change: Change,
+    /// Copies that are on disk.
+    copies_written: usize,
+}
+
+/// A durable generation, and the changes that it was written for.
+pub struct CompletedWrite {
+    pub superblock: Superblock,
+    pub hard_state: Option<HardState>,
+    pub truncation: Option<(Epoch, Index)>,
+    pub reset: Option<LogReset>,
+    /// The new number of segment files. A new segment may be used only once this count is durable.
+    pub file_count: Option<u32>,
+}
+
+impl SuperblockWriter {
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
+
+    /// Whether a truncation or log reset is pending or in flight.
+    pub fn is_truncating(&self) -> bool {
+        let truncates = |change: &Change| change.truncation.is_some() || change.reset.is_some();
+        truncates(&self.pending)
+            || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
+    }
+
+    /// The base index of the newest hard state that is not durable yet.
+    pub fn pending_base(&self) -> Option<Index> {
+        let in_flight = self.in_flight.as_ref().map(|in_flight| in_flight.superblock.hard_state.base.index);
+        self.pending.hard_state.as_ref().map(|hard_state| hard_state.base.index).or(in_flight)
+    }
+
+    pub fn set_hard_state(
+        &mut self,
+        hard_state: HardState,
+        log: &Log,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) {
+        self.pending.hard_state = Some(hard_state);
+        self.start(log, ops, disk);
+    }
+
+    pub fn set_file_count(&mut self, file_count: u32, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+        self.pending.file_count = Some(file_count);
+        self.start(log, ops, disk);
+    }
+
+    pub fn truncate(
+        &mut self,
+        epoch: Epoch,
+        after: Index,
+        log: &Log,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) {
+        assert!(
+            after >= log.superblock().hard_state.commit,
+            "cutting above {after} would cut committed batches"
+        );
+        assert!(after <= log.last_index(), "cutting above {after}, the log ends at {}", log.last_index());
+        self.pending.truncation = Some((epoch, after));
+        self.start(log, ops, disk);
+    }
+
+    pub fn reset(&mut self, reset: LogReset, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+        assert!(
+            reset.base.index >= log.superblock().hard_state.base.index,
+            "a restart must not lower the base"
+        );
+        self.pending.reset = Some(reset);
+        self.start(log, ops, disk);
+    }
+
+    /// Starts to write the next generation, if there are changes and none is being written.
+    pub fn start(&mut self, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+        let Change { hard_state: None, truncation: None, reset: None, file_count: None } = self.pending
+        else {
+            if self.in_flight.is_none() {
+                let change = std::mem::take(&mut self.pending);
+                let superblock = successor(log, &change);
+                write_copy(&superblock, 0, ops, disk);
+                self.in_flight = Some(InFlightWrite { superblock, change, copies_written: 0 });
+            }
+            return;
+        };
+    }
+
+    /// Handles the completed write of one copy. Starts the second copy after the first, and returns the generation after the
+    /// second.
+    pub fn on_written(&mut self, ops: &mut DiskOps, disk: &mut impl Disk) -> Option<CompletedWrite> {
+        let in_flight = self.in_flight.as_mut().expect("a superblock write completed, but none was pending");
+        in_flight.copies_written += 1;
+        if in_flight.copies_written == 1 {
+            write_copy(&in_flight.superblock, 1, ops, disk);
+            return None;
+        }
+        let InFlightWrite { superblock, change, .. } = self.in_flight.take().expect("checked above");
+        let Change { hard_state, truncation, reset, file_count } = change;
+        Some(CompletedWrite { superblock, hard_state, truncation, reset, file_count })
+    }
+}
+
+fn successor(log: &Log, change: &Change) -> Superblock {
+    let mut superblock = log.superblock().successor();
+    superblock.recycled_index = log.start().index;
+    superblock.watermark = log.watermark();
+    if let Some(hard_state) = &change.hard_state {
+        let previous = &log.superblock().hard_state;
+        assert!(hard_state.promised >= previous.promised, "the promised epoch must not decrease");
+        assert!(hard_state.base.index >= previous.base.index, "the base must not decrease");
+        assert_eq!(hard_state.boot, previous.boot, "the boot count must not change while the store runs");
+        assert_eq!(hard_state.incarnation, previous.incarnation, "the incarnation must not change");
+        let commit_limit = match hard_state.base.index > previous.base.index {
+            // The durable index may still be held back by damage below the new base, which becomes irrelevant only with this
+            // write.
+            true => log.last_index().max(hard_state.base.index),
+            false => log.durable().max(hard_state.base.index).max(previous.commit),
+        };
+        assert!(
+            hard_state.commit <= commit_limit,
+            "commit {} is above this disk's durable head {commit_limit}",
+            hard_state.commit
+        );
+        superblock.hard_state = hard_state.clone();
+    }
+    superblock.file_count = change.file_count.unwrap_or(superblock.file_count);
+    if let Some((_, after)) = change.truncation {
+        superblock.begin_era(after);
+        superblock.watermark = superblock.watermark.min(after);
+    }
+    if let Some(LogReset { base, config, config_index, .. }) = &change.reset {
+        let base = *base;
+        (superblock.hard_state.config, superblock.hard_state.config_index) = (config.clone(), *config_index);
+        superblock.begin_era(base.index);
+        (superblock.watermark, superblock.recycled_index) = (base.index, base.index);
+        superblock.hard_state.base = base;
+        superblock.hard_state.last_epoch = base.epoch;
+        superblock.hard_state.commit = superblock.hard_state.commit.max(base.index);
+    }
+    superblock
+}
+
+fn write_copy(superblock: &Superblock, position: usize, ops: &mut DiskOps, disk: &mut impl Disk) {
+    let copy = superblock.target_copies()[position];
+    ops.write(
+        Op::Superblock,
+        Write { file: File::Superblock, offset: Superblock::offset(copy), block: superblock.encode(copy) },
+        disk,
+    );
+}

@@ -1,0 +1,120 @@
+//! Tests the log's accounting of used and free space.
+
+use super::*;
+
+#[test]
+fn log_space_is_counted_in_slots_and_pages() {
+    let params = Params::tiny(); // Each 64 KiB segment holds four slots or ten pages.
+    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let space = |harness: &Harness| (harness.store.log().used_bytes(), harness.store.log().free_bytes(true));
+    let (used_bytes, free_bytes) = space(&harness);
+    harness.append(1, 100);
+    harness.settle();
+    let slot_bytes = 16 << 10;
+    assert_eq!(
+        space(&harness),
+        (used_bytes + slot_bytes, free_bytes - slot_bytes),
+        "a lone small batch takes its slot"
+    );
+    harness.append(1, 24 << 10);
+    harness.settle();
+    let page_bytes = (64 << 10) * 8 / 10;
+    assert_eq!(space(&harness), (used_bytes + page_bytes, free_bytes - page_bytes), "seven pages and one");
+    assert!(harness.store.log().free_bytes(false) < harness.store.log().free_bytes(true));
+}
+
+/// Regression: the log retained below a snapshot for lagging members counted as growth since that snapshot. A restarted node that
+/// became leader therefore requested another snapshot immediately.
+#[test]
+fn log_below_the_base_does_not_trigger_a_snapshot() {
+    let params = Params::tiny();
+    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let batches: Vec<Batch> = (0..20).map(|_| harness.append(1, 100)).collect();
+    harness.settle();
+    let used_before = harness.store.log().used_bytes();
+    let base = Base::from_header(batches[17].header());
+    harness.tx.send(StoreIn::SaveHardState(HardState {
+        commit: base.index,
+        base,
+        ..harness.hard_state.clone()
+    }));
+    harness.settle();
+    let reopened = Harness::new(harness.disk, &params);
+    assert_eq!(used_before, 5 * params.segment_bytes);
+    assert_eq!(reopened.store.log().used_bytes(), params.segment_bytes);
+}
+
+/// Regression: a leader whose log filled up before the snapshot finished accepted no writes for 25 seconds.
+#[test]
+fn the_log_lasts_until_the_snapshot_is_finished() {
+    append_during_snapshot(0);
+    // Much of the log is recycled right after the snapshot has begun.
+    append_during_snapshot(100);
+}
+
+/// The log holds `initial_batches` when the snapshot begins. They are recycled soon afterwards.
+fn append_during_snapshot(initial_batches: usize) {
+    const CHUNK_BYTES: usize = 64 << 10;
+    const CHUNKS: u64 = 32;
+    const LENGTH: u64 = CHUNKS * CHUNK_BYTES as u64;
+    let params = Params::tiny();
+    let mut harness = Harness::new(new_disk(3, &params), &params);
+    let append = |_| {
+        let batch = harness.append(1, 100);
+        harness.settle();
+        batch
+    };
+    let batches: Vec<Batch> = (0..initial_batches).map(append).collect();
+    harness.settle();
+    let (index, mut is_full, mut stalled_rounds, mut longest_stall) = (Index(200), false, 0, 0);
+    for round in 0.. {
+        // A leader has a few batches in flight, and none while the log is full.
+        while !is_full && harness.next_index.0 - harness.durable.0 <= 4 {
+            harness.append(1, 100);
+        }
+        if round < CHUNKS {
+            let (offset, block) =
+                (round * CHUNK_BYTES as u64, quorate_base::Block::from_slice(&[1; CHUNK_BYTES]));
+            harness.tx.send(StoreIn::SnapshotChunk { index, offset, block, total_bytes: LENGTH });
+        } else if round == CHUNKS {
+            let seal = quorate_base::Block::from_slice(b"seal");
+            harness.tx.send(StoreIn::SnapshotSeal { index, length: LENGTH, seal });
+        }
+        if let Some(last) = batches.last().filter(|_| round == 2) {
+            let base = Base::from_header(last.header());
+            harness.tx.send(StoreIn::SaveHardState(HardState {
+                commit: base.index,
+                base,
+                ..harness.hard_state.clone()
+            }));
+            harness.tx.send(StoreIn::Recycle { below: base.index.next() });
+        }
+        harness.turn();
+        // In each round, the disk completes all log operations and one snapshot operation.
+        let durable = harness.durable;
+        let is_log_write = |request: &(u64, DiskRequest)| match request.1 {
+            DiskRequest::Write { file, .. } | DiskRequest::Create { file, .. } => {
+                file.snapshot_index().is_none()
+            }
+            _ => false,
+        };
+        while let Some(position) = harness.disk.in_flight.iter().position(is_log_write) {
+            harness.complete(position);
+        }
+        if !harness.disk.in_flight.is_empty() {
+            harness.complete(0);
+        }
+        stalled_rounds = if harness.durable > durable { 0 } else { stalled_rounds + 1 };
+        longest_stall = longest_stall.max(stalled_rounds);
+        let full_report =
+            |out: &StoreOut| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None };
+        is_full = harness.outputs.iter().rev().find_map(full_report) == Some(true);
+        if seal_result(&harness).is_some() {
+            assert!(round > 40, "the snapshot took {round} rounds");
+            break;
+        }
+    }
+    assert_eq!((seal_result(&harness), is_full), (Some(true), false));
+    assert!(longest_stall <= 3, "no batch was written for {longest_stall} rounds");
+    assert!(harness.durable.0 > 80, "the log's room is used: {}", harness.durable);
+}

@@ -1,0 +1,212 @@
+//! The set of keys that a branch of a transaction may change. It detects keys that are put twice, or both put and deleted.
+//! Merging the smaller set into the larger keeps the cost close to linear.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use crate::reply::Status;
+
+/// A key or key range as (start, end), in the convention of `ops::in_range`.
+pub type KeyRange<'a> = (&'a [u8], &'a [u8]);
+
+#[derive(Default)]
+pub struct WriteSet<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    /// Single deleted keys.
+    deleted_keys: BTreeSet<&'a [u8]>,
+    /// Disjoint deleted ranges, from their start to their optional end.
+    deleted_ranges: BTreeMap<&'a [u8], Option<&'a [u8]>>,
+}
+
+impl<'a> WriteSet<'a> {
+    pub fn put(&mut self, key: &'a [u8]) -> Result<(), Status> {
+        match self.is_deleted(key) || !self.puts.insert(key) {
+            true => Err(Status::DuplicateKey),
+            false => Ok(()),
+        }
+    }
+
+    pub fn delete(&mut self, range: KeyRange<'a>) -> Result<(), Status> {
+        if self.has_put_in(range) {
+            return Err(Status::DuplicateKey);
+        }
+        self.add_deletion(range);
+        Ok(())
+    }
+
+    /// Adds both branches of a nested transaction, by etcd's rule.
+    pub fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Status> {
+        let conflicts = |key: &&&'a [u8]| self.puts.contains(**key) || self.is_deleted(key);
+        let mut else_only_puts = otherwise.puts.iter().filter(|key| !then.puts.contains(**key));
+        if then.puts.iter().find(conflicts).or(else_only_puts.find(conflicts)).is_some() {
+            return Err(Status::DuplicateKey);
+        }
+        self.add(then);
+        self.add(otherwise);
+        Ok(())
+    }
+
+    /// Adds the keys of another step of the same branch. Fails on a conflict.
+    pub fn try_merge(&mut self, mut other: WriteSet<'a>) -> Result<(), Status> {
+        if other.len() > self.len() {
+            std::mem::swap(self, &mut other);
+        }
+        let has_duplicate = other.puts.iter().any(|key| self.puts.contains(key) || self.is_deleted(key));
+        if has_duplicate || other.deletions().any(|range| self.has_put_in(range)) {
+            return Err(Status::DuplicateKey);
+        }
+        self.add(other);
+        Ok(())
+    }
+
+    /// Adds the keys of the alternative branch, which cannot conflict.
+    pub fn union(&mut self, mut other: WriteSet<'a>) {
+        if other.len() > self.len() {
+            std::mem::swap(self, &mut other);
+        }
+        self.add(other);
+    }
+
+    fn len(&self) -> usize {
+        self.puts.len() + self.deleted_keys.len() + self.deleted_ranges.len()
+    }
+
+    fn add(&mut self, other: WriteSet<'a>) {
+        other.deletions().for_each(|range| self.add_deletion(range));
+        self.puts.extend(other.puts);
+    }
+
+    fn deletions(&self) -> impl Iterator<Item = KeyRange<'a>> {
+        let deleted_ranges = self.deleted_ranges.iter().map(|(&start, end)| (start, end.unwrap_or(&[0])));
+        self.deleted_keys.iter().map(|&key| (key, &[][..])).chain(deleted_ranges)
+    }
+
+    fn is_deleted(&self, key: &[u8]) -> bool {
+        let preceding =
+            self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+        self.deleted_keys.contains(key) || preceding.is_some_and(|(_, end)| end.is_none_or(|end| key < end))
+    }
+
+    fn has_put_in(&self, (start, end): KeyRange<'_>) -> bool {
+        match end {
+            [] => self.puts.contains(start),
+            [0] => self.puts.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next().is_some(),
+            _ => {
+                let range = (Bound::Included(start), Bound::Excluded(end));
+                start < end && self.puts.range::<[u8], _>(range).next().is_some()
+            }
+        }
+    }
+
+    pub fn add_deletion(&mut self, (mut start, end): KeyRange<'a>) {
+        let mut end = match end {
+            [] => {
+                self.deleted_keys.insert(start);
+                return;
+            }
+            [0] => None,
+            _ if end <= start => return, // An empty range.
+            _ => Some(end),
+        };
+        // Merge the ranges that overlap or adjoin the new one.
+        while let Some((&other_start, &other_end)) = self.last_range_up_to(end)
+            && other_end.is_none_or(|other_end| other_end >= start)
+        {
+            self.deleted_ranges.remove(other_start);
+            start = start.min(other_start);
+            end = end.and_then(|end| other_end.map(|other_end| end.max(other_end)));
+        }
+        self.deleted_ranges.insert(start, end);
+    }
+
+    /// The last range that begins no later than `end`.
+    fn last_range_up_to(&self, end: Option<&[u8]>) -> Option<(&&'a [u8], &Option<&'a [u8]>)> {
+        let upper_bound = end.map_or(Bound::Unbounded, Bound::Included);
+        self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, upper_bound)).next_back()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::Rng;
+
+    use super::*;
+    use crate::ops::in_range;
+
+    /// A reference implementation that compares every pair.
+    #[derive(Clone, Default)]
+    struct NaiveSet {
+        puts: Vec<Vec<u8>>,
+        deletes: Vec<(Vec<u8>, Vec<u8>)>,
+    }
+
+    impl NaiveSet {
+        fn conflicts_with(&self, other: &NaiveSet) -> bool {
+            let is_deleted = |key: &Vec<u8>, set: &NaiveSet| {
+                set.deletes.iter().any(|(start, end)| in_range(key, start, end))
+            };
+            other.puts.iter().any(|key| self.puts.contains(key) || is_deleted(key, self))
+                || self.puts.iter().any(|key| is_deleted(key, other))
+        }
+    }
+
+    #[test]
+    fn joining_agrees_with_comparing_all_pairs() {
+        let mut rng = Rng::new(3);
+        let keys: Vec<Vec<u8>> = (0..12u8).map(|n| vec![b'a' + n / 4, b'a' + n % 4]).collect();
+        let (mut conflicts, mut merges) = (0, 0);
+        for _ in 0..4_000 {
+            let mut random_set = || {
+                let (mut set, mut naive) = (WriteSet::default(), NaiveSet::default());
+                for _ in 0..rng.below(5) {
+                    let key = rng.pick(&keys);
+                    let mut first = NaiveSet::default();
+                    match rng.below(4) {
+                        0 | 1 => first.puts.push(key.clone()),
+                        _ => {
+                            let end = match rng.below(8) {
+                                0 => vec![0],
+                                1 | 2 => vec![],
+                                _ => rng.pick(&keys).clone(),
+                            };
+                            first.deletes.push((key.clone(), end));
+                        }
+                    }
+                    if !naive.conflicts_with(&first) {
+                        naive.puts.extend(first.puts);
+                        naive.deletes.extend(first.deletes);
+                    }
+                }
+                (naive, std::mem::take(&mut set))
+            };
+            let ((first, mut left), (second, mut right)) = (random_set(), random_set());
+            let (first, second) = (&first, &second);
+            for (naive, set) in [(first, &mut left), (second, &mut right)] {
+                naive.deletes.iter().for_each(|(start, end)| set.delete((start, end)).unwrap());
+                naive.puts.iter().for_each(|key| set.put(key).unwrap());
+            }
+            let result = left.try_merge(right);
+            assert_eq!(
+                result.is_err(),
+                first.conflicts_with(second),
+                "{:?} {:?}, {:?} {:?}",
+                first.puts,
+                first.deletes,
+                second.puts,
+                second.deletes
+            );
+            *(if result.is_err() { &mut conflicts } else { &mut merges }) += 1;
+            if result.is_ok() {
+                for key in &keys {
+                    let is_deleted = first
+                        .deletes
+                        .iter()
+                        .chain(&second.deletes)
+                        .any(|(start, end)| in_range(key, start, end));
+                    assert_eq!(left.is_deleted(key), is_deleted);
+                }
+            }
+        }
+        assert!(conflicts > 100 && merges > 100);
+    }
+}

@@ -1,0 +1,205 @@
+//! Policies, roles, tokens, auth methods and binding rules. "Grant" is the common term for all of them.
+
+use std::ops::Bound;
+
+use quorate_base::Nanos;
+
+use super::execution::OpOutcome;
+use super::fields::{FieldReader, FieldWriter};
+use super::ops::{OpResult, Verb};
+use super::records::{Grant, Id};
+use super::tables::{KEY_MAX, TableId};
+use super::topics::Topic;
+use super::{Catalog, State};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum AclKind {
+    Policy,
+    Role,
+    Token,
+    /// An auth method. Like `BindingRule`, it needs `LOGIN_LEVEL` and confers no permissions.
+    AuthMethod,
+    /// A binding rule. Its name is its id as text.
+    BindingRule,
+}
+
+/// The feature level that adds auth methods, binding rules, and the verb `CheckIndex` on grants.
+pub const LOGIN_LEVEL: u16 = 3;
+
+impl AclKind {
+    pub const ALL: [AclKind; 5] =
+        [AclKind::Policy, AclKind::Role, AclKind::Token, AclKind::AuthMethod, AclKind::BindingRule];
+
+    pub(super) fn take(fields: &mut FieldReader<'_>) -> Option<AclKind> {
+        AclKind::ALL.get(usize::from(fields.byte()?)).copied()
+    }
+}
+
+/// The permitted lifetime of an expiring token, in milliseconds.
+const TOKEN_TTL_RANGE_MS: std::ops::RangeInclusive<u64> = 60_000..=86_400_000;
+
+fn acl_key(kind: AclKind, name: &[u8]) -> Vec<u8> {
+    [&[kind as u8], name].concat()
+}
+
+impl State {
+    pub fn grant(&self, kind: AclKind, id: &Id) -> Option<Grant<'_>> {
+        self.table(TableId::Grants).get(&acl_key(kind, id)).and_then(Grant::open)
+    }
+
+    /// Finds a token by its secret, or a policy or role by its name.
+    pub fn grant_id_by_name(&self, kind: AclKind, name: &str) -> Option<Id> {
+        self.table(TableId::GrantNames).get(&acl_key(kind, name.as_bytes()))?.try_into().ok()
+    }
+
+    /// All grants of one kind, ordered by id.
+    pub fn grants(&self, kind: AclKind) -> impl Iterator<Item = (Id, Grant<'_>)> {
+        let entries = self.table(TableId::Grants).ascend(Bound::Included(&[kind as u8]));
+        entries
+            .map(|(key, record)| (key.to_vec(), record))
+            .take_while(move |(key, _)| key[0] == kind as u8)
+            .filter_map(|(key, record)| Some((key[1..].try_into().ok()?, Grant::open(record)?)))
+    }
+
+    /// Encodes the names of the policies and roles that `grant` links to. See `OpResult::Grant`.
+    pub fn linked_names(&self, grant: &Grant<'_>) -> Vec<u8> {
+        let mut names = Vec::new();
+        let policies = grant.policy_ids().map(|id| (AclKind::Policy, id));
+        for (kind, id) in policies.chain(grant.role_ids().map(|id| (AclKind::Role, id))) {
+            names.put_text(self.grant(kind, id).map_or("", |linked| linked.name));
+        }
+        names
+    }
+
+    /// The token whose id starts with `id_prefix`.
+    pub(super) fn token_by_id_prefix(&self, id_prefix: &[u8; 8]) -> Option<(Id, Grant<'_>)> {
+        let start = acl_key(AclKind::Token, id_prefix);
+        let (found_key, record) = self.table(TableId::Grants).first_from(&start)?;
+        let id = found_key.starts_with(&start).then(|| found_key.to_vec())?[1..].try_into().ok()?;
+        Some((id, Grant::open(record)?))
+    }
+
+    /// Whether a session or token shares the first half of this id, which identifies its timer.
+    pub(super) fn has_id_prefix(&self, id: &Id) -> bool {
+        let id_prefix = id.first_chunk().expect("an id has 16 bytes");
+        let session = self.table(TableId::Sessions).first_from(id_prefix);
+        session.is_some_and(|(found_key, _)| found_key.starts_with(id_prefix))
+            || self.token_by_id_prefix(id_prefix).is_some()
+    }
+}
+
+impl Catalog {
+    pub(super) fn apply_acl_op(
+        &mut self,
+        verb: Verb,
+        kind: AclKind,
+        id: Id,
+        requested: Grant<'_>,
+    ) -> OpOutcome {
+        let record = self.state.table(TableId::Grants).get(&acl_key(kind, &id)).map(<[u8]>::to_vec);
+        let old = record.as_deref().and_then(Grant::open);
+        let name_owner = self.state.grant_id_by_name(kind, requested.name);
+        let (index, now, wall_ms) = (self.execution.index, self.execution.now.0, self.execution.wall_ms);
+        let new = match (verb, old) {
+            (Verb::Delete, _) => {
+                self.delete_grant(kind, &id);
+                return Ok(true);
+            }
+            // Check that the grant has not changed since the request was prepared. A zero id checks all grants.
+            (Verb::CheckIndex, _) => {
+                let current_index = if id == [0; 16] {
+                    Some(self.state.topic_index(Topic::Grants))
+                } else {
+                    old.map(|old| old.modify)
+                };
+                return match current_index == Some(requested.modify) {
+                    true => Ok(true),
+                    false => Err("a concurrent request has changed the ACLs; try again".into()),
+                };
+            }
+            (Verb::Cas, None) if name_owner.is_none() && requested.name.len() <= KEY_MAX => {
+                let (expires_ms, ttl) = match (requested.expires_ms, requested.ttl / 1_000_000) {
+                    (0, 0) => (0, 0),
+                    (0, ttl) => (wall_ms + ttl, ttl),
+                    (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
+                };
+                if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl) {
+                    let limit_text = if ttl < *TOKEN_TTL_RANGE_MS.start() {
+                        "less than 1m0s"
+                    } else {
+                        "more than 24h0m0s"
+                    };
+                    let ttl_s = ttl as f64 / 1000.0;
+                    return Err(format!(
+                        "ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"
+                    ));
+                }
+                if expires_ms > 0 && self.state.has_id_prefix(&id) {
+                    return Ok(false);
+                }
+                Grant {
+                    create: index,
+                    created_ms: wall_ms,
+                    expires_ms,
+                    ttl: ttl * 1_000_000,
+                    issued_at: now,
+                    ..requested
+                }
+            }
+            (Verb::Set, Some(old))
+                if kind == AclKind::Token || name_owner.is_none_or(|name_owner| name_owner == id) =>
+            {
+                let Grant { create, created_ms, expires_ms, ttl, issued_at, .. } = old;
+                let name = if kind == AclKind::Token { old.name } else { requested.name };
+                Grant { name, create, created_ms, expires_ms, ttl, issued_at, ..requested }
+            }
+            _ => return Ok(false),
+        };
+        if old.is_none_or(|old| !old.same_content(&new)) {
+            let new = Grant { modify: index, ..new };
+            let mut record = Vec::new();
+            new.write(&mut record);
+            self.state.put(TableId::Grants, &acl_key(kind, &id), &record);
+            let names = self.state.table_mut(TableId::GrantNames);
+            if let Some(old) = old {
+                names.remove(&acl_key(kind, old.name.as_bytes()));
+            } else if new.ttl > 0 {
+                self.execution.timers.push((id, Nanos(new.ttl)));
+            }
+            self.state.put(TableId::GrantNames, &acl_key(kind, new.name.as_bytes()), &id);
+            self.mark_changed(Topic::Grants);
+        }
+        if let Some(grant) = self.state.grant(kind, &id) {
+            let names = self.state.linked_names(&grant);
+            OpResult::Grant(kind, id, grant, &names).write(&mut self.execution.results);
+        }
+        Ok(true)
+    }
+
+    /// Deletes a grant. Links to it remain, but confer no permissions.
+    pub(super) fn delete_grant(&mut self, kind: AclKind, id: &Id) {
+        let Some(old) = self.state.grant(kind, id) else { return };
+        let name = acl_key(kind, old.name.as_bytes());
+        if old.ttl > 0 {
+            self.execution.timers.push((*id, Nanos(0)));
+        }
+        self.state.table_mut(TableId::GrantNames).remove(&name);
+        self.state.table_mut(TableId::Grants).remove(&acl_key(kind, id));
+        self.mark_changed(Topic::Grants);
+    }
+
+    pub(super) fn bootstrap(&mut self, reset_index: u64, id: Id, token: Grant<'_>) -> OpOutcome {
+        let bootstrap_index = self.state.topic_index(Topic::Bootstrap);
+        if bootstrap_index != reset_index {
+            return Err(format!(
+                "Permission denied: ACL bootstrap no longer allowed (reset index: {bootstrap_index})"
+            ));
+        }
+        let succeeded = self.apply_acl_op(Verb::Cas, AclKind::Token, id, token)?;
+        if succeeded {
+            self.mark_changed(Topic::Bootstrap);
+        }
+        Ok(succeeded)
+    }
+}

@@ -1,0 +1,75 @@
+//! A table of keys with a number each, indexed both ways: `k KEY` maps to the number, and `n NUMBER KEY` has an empty value. The
+//! order by number lets writes remove the oldest entries a few at a time, without a timer.
+
+use std::ops::Bound;
+
+use quorate_state::Table;
+
+use super::State;
+use super::tables::TableId;
+
+fn by_key(key: &[u8]) -> Vec<u8> {
+    [b"k", key].concat()
+}
+
+fn by_number(number: u64, key: &[u8]) -> Vec<u8> {
+    [b"n", &number.to_be_bytes()[..], key].concat()
+}
+
+fn decode_number(value: &[u8]) -> u64 {
+    value.try_into().map_or(0, u64::from_le_bytes)
+}
+
+pub fn get(table: &Table, key: &[u8]) -> Option<u64> {
+    table.get(&by_key(key)).map(decode_number)
+}
+
+pub fn set(state: &mut State, table_id: TableId, key: &[u8], number: u64) {
+    remove(state.table_mut(table_id), key);
+    state.put(table_id, &by_key(key), &number.to_le_bytes());
+    state.put(table_id, &by_number(number, key), &[]);
+}
+
+pub fn remove(table: &mut Table, key: &[u8]) {
+    if let Some(old) = get(table, key) {
+        table.remove(&by_key(key));
+        table.remove(&by_number(old, key));
+    }
+}
+
+/// A key that has this number.
+pub fn find_key(table: &Table, number: u64) -> Option<Vec<u8>> {
+    let start = by_number(number, b"");
+    let (found_key, _) = table.first_from(&start)?;
+    found_key.to_vec().strip_prefix(&start[..]).map(<[u8]>::to_vec)
+}
+
+pub fn entries(table: &Table) -> impl Iterator<Item = (u64, Vec<u8>)> {
+    let records = table.scan_prefix(b"k");
+    records.map(|(key, value)| (decode_number(value), key.to_vec()[1..].to_vec()))
+}
+
+/// The key with the smallest number.
+pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
+    let (found_key, _) = table.first_from(b"n")?;
+    let found_key = found_key.to_vec();
+    let (number, key) = found_key.strip_prefix(b"n")?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*number), key.to_vec()))
+}
+
+/// The keys whose number is greater than `threshold`, ordered by number.
+pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
+    let start = by_number(threshold.saturating_add(1), b"");
+    let records = table.ascend(Bound::Included(&start)).map(|(found_key, _)| found_key.to_vec());
+    records.map_while(|found_key| {
+        let (number, key) = found_key.strip_prefix(b"n")?.split_first_chunk()?;
+        Some((u64::from_be_bytes(*number), key.to_vec()))
+    })
+}
+
+/// The largest number among the keys with this prefix.
+pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
+    let prefix = by_key(prefix);
+    let records = table.ascend(Bound::Included(&prefix)).take_while(|(key, _)| key.starts_with(&prefix));
+    records.map(|(_, value)| decode_number(value)).max().unwrap_or(0)
+}

@@ -1,0 +1,498 @@
+//! Executes a command over one or more turns. Cascading work, such as deleting a node's services or releasing a session's locks,
+//! is split into steps of one record each. Readers see the previous state until the command ends, and a failed command rolls back
+//! to that state.
+
+use std::sync::Arc;
+
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_state::Table;
+
+use super::errors::condition_failed;
+use super::fields::FieldReader;
+use super::limits::Usage;
+use super::ops::{self, CONDITION_FAILED, FLAG_TXN, Op, REJECTED, RESULTS_DROPPED, Verb};
+use super::permissions::Caller;
+use super::read_ops::execute_read;
+use super::records::{Id, Service};
+use super::state::topic_key;
+use super::tables::{TableId, key};
+use super::topics::{Notification, Topic};
+use super::{Catalog, State};
+use crate::reply::{self, Status};
+use crate::{ApplyContext, Effects, Progress};
+
+/// The number of steps in one turn. Each changes a few records.
+pub(super) const STEPS_PER_TURN: usize = 200;
+
+/// Converts a number of steps into work units. The fixed cost of a command covers the first step.
+pub(super) fn steps_to_work(steps: usize) -> usize {
+    steps.saturating_sub(1) * (quorate_base::work::TURN_BUDGET / STEPS_PER_TURN)
+}
+
+/// An operation's error, in Consul's wording.
+pub(super) type OpError = String;
+
+/// An operation's result: whether its condition held.
+pub(super) type OpOutcome = Result<bool, OpError>;
+
+/// Cascading work of an operation. A step repeats until it has no record left.
+pub(super) enum Step {
+    /// Deletes the keys with this prefix.
+    DeleteTree(Vec<u8>),
+    /// Releases or deletes the keys that an ended session held.
+    ReleaseLocks {
+        id: Id,
+        lock_delay: u64,
+        delete_keys: bool,
+    },
+    /// Ends the sessions whose keys in `SessionBindings` have this prefix.
+    InvalidateSessions(Vec<u8>),
+    /// Deletes a node's checks whose keys in `ChecksByService` have this prefix.
+    DeleteChecks {
+        node: String,
+        prefix: Vec<u8>,
+    },
+    /// Deletes a node's services.
+    DeleteServices(String),
+    /// Deletes the prepared queries of an ended session.
+    DeleteQueries(Id),
+    /// Applies restored operations, starting at `offset`. `ReplayStaged` does so for each slice in a table.
+    Replay {
+        ops: Vec<u8>,
+        offset: usize,
+    },
+    ReplayStaged(Box<Table>),
+    /// Deletes expired keys.
+    ExpireKeys,
+    /// Wakes queries on each service of a node, starting at the key `next_key`.
+    NotifyServices {
+        node: String,
+        next_key: Vec<u8>,
+    },
+}
+
+#[derive(Default)]
+pub(super) struct Execution {
+    /// The modify index of the records that this command writes.
+    pub index: u64,
+    pub now: Nanos,
+    /// The original create index of the record being restored, or 0.
+    pub create_index: u64,
+    /// The catalog's index after a restore.
+    pub restored_index: u64,
+    pub wall_ms: u64,
+    /// `None` if no permissions are checked.
+    caller: Option<Caller>,
+    pub has_changed: bool,
+    steps: Vec<Step>,
+    /// One bit for each changed fixed topic. `notifications` holds all other notifications, encoded.
+    changed_topics: u32,
+    notifications: Vec<u8>,
+    /// Notifications were skipped because there was no subscriber. A reader may have subscribed since.
+    has_skipped_notifications: bool,
+    /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
+    pub timers: Vec<(Id, Nanos)>,
+    /// The heartbeat timers to start, as (timer id, timeout). A timeout of 0 stops the timer.
+    pub heartbeats: Vec<(u64, Nanos)>,
+    /// The offset of the next operation in the payload.
+    offset: usize,
+    op_index: u32,
+    flags: u16,
+    /// The encoded errors. If there are any, they replace `results` as the reply's body.
+    errors: Vec<u8>,
+    pub results: Vec<u8>,
+    /// The state before the command. It is not kept for a single operation on one key.
+    saved_state: Option<Arc<State>>,
+    is_running: bool,
+    usage: Usage,
+    /// The node that `notify_services` was last called for.
+    last_notified_node: String,
+}
+
+impl Execution {
+    /// The create index of a record being written. `old` is that of the existing record.
+    pub fn create_index_for(&self, old: Option<u64>) -> u64 {
+        old.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
+    }
+
+    /// Wakes the queries on each service of a node. A repeated call for the same node is skipped, except in a restore, where the
+    /// index varies.
+    pub fn notify_services(&mut self, node: &str) {
+        if self.last_notified_node != node || self.restored_index > 0 {
+            self.last_notified_node = node.into();
+            self.push_step(Step::NotifyServices { node: node.into(), next_key: Vec::new() });
+        }
+    }
+
+    pub fn push_step(&mut self, step: Step) {
+        self.steps.push(step);
+    }
+}
+
+impl Catalog {
+    /// Marks a topic as changed by this command.
+    pub(super) fn mark_changed(&mut self, topic: Topic) {
+        self.execution.has_changed = true;
+        self.execution.changed_topics |= 1 << topic as u8;
+        self.state.topic_indexes[topic as usize] = self.execution.index;
+    }
+
+    pub(super) fn notify(&mut self, notification: Notification<'_>) {
+        if self.is_watched.get() {
+            notification.write(&mut self.execution.notifications);
+        } else {
+            self.execution.has_skipped_notifications = true;
+        }
+    }
+
+    /// Advances the index of the named node or service and wakes its queries.
+    pub(super) fn mark_named_changed(&mut self, tag: u8, name: &str) {
+        let topic = topic_key(tag, name);
+        self.state.put(TableId::Topics, &topic, &self.execution.index.to_le_bytes());
+        if tag == b's' && planted::is(Bug::UntoldService) {
+            return;
+        }
+        self.notify(Notification::for_named_topic(tag, &topic[1..]));
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.execution.is_running
+    }
+
+    /// Saves the current state, for readers and for rollback, until the command ends.
+    pub(super) fn save_state(&mut self) {
+        if self.execution.saved_state.is_none() {
+            self.execution.saved_state = Some(Arc::new(self.state.view()));
+        }
+    }
+
+    /// The state before the running command, if it was saved.
+    pub(super) fn saved_state(&self) -> Option<&Arc<State>> {
+        self.execution.saved_state.as_ref().filter(|_| self.execution.is_running)
+    }
+
+    pub(super) fn begin_command(&mut self, ctx: &ApplyContext) {
+        let Execution { mut notifications, mut steps, mut results, mut errors, mut timers, .. } =
+            std::mem::take(&mut self.execution);
+        notifications.clear();
+        steps.clear();
+        results.clear();
+        errors.clear();
+        timers.clear();
+        // Index 1 means "no data yet" to clients, so changes start at 2.
+        let index = self.state.index.max(1) + 1;
+        self.execution = Execution {
+            index,
+            now: ctx.ticks,
+            wall_ms: ctx.wall_ms,
+            notifications,
+            steps,
+            results,
+            errors,
+            timers,
+            is_running: true,
+            usage: Usage::at_level(ctx.level),
+            ..Execution::default()
+        };
+    }
+
+    /// Starts or continues a `WRITE`.
+    pub(super) fn write(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+        let mut header = FieldReader(payload);
+        let (flags, caller) = ops::take_header(&mut header).unwrap_or_default();
+        let is_txn = flags & FLAG_TXN != 0;
+        self.execution.caller = caller;
+        self.execution.offset = self.execution.offset.max(payload.len() - header.0.len());
+        let mut steps_left = STEPS_PER_TURN;
+        loop {
+            let mut fields = FieldReader(payload.get(self.execution.offset..).unwrap_or_default());
+            if !self.execution.errors.is_empty() {
+                self.execution.steps.clear(); // The rollback would undo these steps anyway.
+            }
+            let budget = steps_left;
+            let has_finished = self.run_steps(&mut steps_left);
+            if is_txn
+                && !fields.0.is_empty()
+                && let Err(error) = self.execution.usage.add_cascade(budget - steps_left)
+            {
+                ops::put_error(&mut self.execution.errors, self.execution.op_index - 1, &error);
+                break;
+            }
+            if !has_finished {
+                return Progress::Pending;
+            }
+            if fields.0.is_empty() {
+                break;
+            }
+            if steps_left == 0 {
+                return Progress::Pending;
+            }
+            let Some(op) = Op::take(&mut fields) else {
+                self.roll_back();
+                self.end_command(effects);
+                reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
+                return Progress::Done;
+            };
+            let is_small = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
+            if !(is_small && fields.0.is_empty()) {
+                self.save_state();
+            }
+            self.execution.offset = payload.len() - fields.0.len();
+            let steps = self.execution.usage.steps(&self.execution.results);
+            let outcome = self.apply_op(&op, is_txn);
+            steps_left =
+                steps_left.saturating_sub(1 + self.execution.usage.steps(&self.execution.results) - steps);
+            let returns_result = matches!(
+                op,
+                Op::CreateSession(..) | Op::Query(..) | Op::FireEvent(_) | Op::Grant(..) | Op::Bootstrap(..)
+            );
+            if !is_txn && !returns_result {
+                self.execution.results.clear();
+            }
+            let outcome = if is_txn {
+                outcome.and_then(|outcome| if outcome { Ok(true) } else { Err(condition_failed(&op)) })
+            } else {
+                outcome
+            };
+            match outcome {
+                Ok(true) => {}
+                Ok(false) => self.execution.flags |= CONDITION_FAILED,
+                Err(error) => ops::put_error(&mut self.execution.errors, self.execution.op_index, &error),
+            }
+            self.execution.op_index += 1;
+        }
+        effects.work = steps_to_work(STEPS_PER_TURN - steps_left);
+        if !self.execution.errors.is_empty() {
+            self.roll_back();
+            self.execution.flags = REJECTED;
+        } else if self.execution.usage.has_dropped_results() {
+            self.execution.results.clear();
+            self.execution.flags |= RESULTS_DROPPED;
+        }
+        self.end_command(effects);
+        let start = reply::begin(&mut effects.reply);
+        let body =
+            if self.execution.errors.is_empty() { &self.execution.results } else { &self.execution.errors };
+        effects.reply.extend_from_slice(body);
+        reply::finish(&mut effects.reply, start, Status::Ok, self.execution.flags, self.state.index);
+        Progress::Done
+    }
+
+    fn roll_back(&mut self) {
+        if let Some(saved_state) = self.execution.saved_state.take() {
+            self.state.roll_back(&saved_state);
+        }
+        (self.execution.has_changed, self.execution.changed_topics) = (false, 0);
+        self.execution.notifications.clear();
+        self.execution.has_skipped_notifications = false;
+        self.execution.timers.clear();
+        self.execution.heartbeats.clear();
+    }
+
+    /// Completes the command by advancing the index, updating the timers and publishing the notifications.
+    pub(super) fn end_command(&mut self, effects: &mut Effects) {
+        self.execution.saved_state = None;
+        self.execution.is_running = false;
+        if !self.execution.has_changed {
+            return;
+        }
+        self.state.index = self.execution.index;
+        for (id, ttl) in std::mem::take(&mut self.execution.timers) {
+            match ttl {
+                Nanos(0) => self.timers.remove(session_timer_id(&id)),
+                ttl => self.timers.set(session_timer_id(&id), ttl, self.execution.now),
+            }
+        }
+        for (timer_id, ttl) in std::mem::take(&mut self.execution.heartbeats) {
+            match ttl {
+                Nanos(0) => self.heartbeats.remove(timer_id),
+                ttl => self.heartbeats.set(timer_id, ttl, self.execution.now),
+            }
+        }
+        if self.is_watched.get() {
+            let topics = (0..u32::BITS as u8).filter(|topic| self.execution.changed_topics & 1 << topic != 0);
+            topics.for_each(|topic| Notification::Topic(topic).write(&mut effects.changes));
+            effects.changes.extend_from_slice(&self.execution.notifications);
+            if self.execution.has_skipped_notifications {
+                Notification::All.write(&mut effects.changes);
+            }
+        }
+    }
+
+    pub(super) fn apply_op(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
+        self.state.write_error = None;
+        let outcome = self.execute(op, is_txn)?;
+        if let Some(error) = self.state.write_error {
+            return Err(error.to_string());
+        }
+        self.execution.usage.check_results(&mut self.execution.results)?;
+        Ok(outcome)
+    }
+
+    fn execute(&mut self, op: &Op<'_>, is_txn: bool) -> OpOutcome {
+        let authorizer = self.state.authorizer(self.execution.caller)?;
+        self.state.authorize(&authorizer, op)?;
+        if self.execution.usage.is_enforced {
+            self.state.authorize_stored_name(&authorizer, op)?;
+        }
+        if op.is_read_only() {
+            let Execution { usage, results, errors, .. } = &mut self.execution;
+            match *op {
+                // A failed transaction returns only its errors.
+                _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
+                Op::Key(Verb::GetTree, prefix, _) => {
+                    usage.read_tree(&self.state, &authorizer, prefix, results)?
+                }
+                _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,
+            }
+            return Ok(true);
+        }
+        match *op {
+            Op::Key(verb, key, entry) => self.apply_key_op(verb, key, entry, is_txn),
+            Op::Node(verb, node) => self.apply_node_op(verb, node),
+            Op::Service(verb, node, service) => self.apply_service_op(verb, node, service),
+            Op::Check(verb, node, check) => self.apply_check_op(verb, node, check),
+            Op::CheckStatus(node, check) => self.set_status(node, check),
+            Op::CreateSession(id, session) => self.create_session(id, session),
+            Op::DestroySession(id) => {
+                self.destroy_session(&id);
+                Ok(true)
+            }
+            Op::SetCoordinate(coordinate) => {
+                self.set_coordinate(coordinate);
+                Ok(true)
+            }
+            Op::Query(verb, id, query) => self.apply_query_op(verb, &id, query),
+            Op::FireEvent(event) => {
+                self.fire_event(event);
+                Ok(true)
+            }
+            Op::Autopilot(verb, setting) => Ok(self.set_autopilot_config(verb, setting)),
+            Op::SetIndexes(create_index, modify_index) => {
+                (self.execution.create_index, self.execution.index) = (create_index, modify_index);
+                Ok(true)
+            }
+            Op::SetKeyTtl(key, ttl) => {
+                if self.execution.flags & CONDITION_FAILED == 0 {
+                    self.set_key_ttl(key, ttl);
+                }
+                Ok(true)
+            }
+            Op::RegisterHost(node, check) => {
+                if self.state.node_by_address(node.address).is_none() && self.state.node(node.name).is_none()
+                {
+                    self.put_node(node)?;
+                    self.put_check(node.name, check)?;
+                }
+                Ok(true)
+            }
+            Op::Grant(verb, kind, id, grant) => self.apply_acl_op(verb, kind, id, grant),
+            Op::Bootstrap(reset_index, id, grant) => self.bootstrap(reset_index, id, grant),
+            Op::ServerAlive(node) => self.start_server_timer(node),
+            Op::ProbeResult(server, node, check) => self.apply_probe_result(server, node, check),
+        }
+    }
+
+    /// Runs up to `steps_left` steps. Returns true if none remain.
+    pub(super) fn run_steps(&mut self, steps_left: &mut usize) -> bool {
+        while let Some(mut step) = self.execution.steps.pop() {
+            if *steps_left == 0 {
+                self.execution.steps.push(step);
+                return false;
+            }
+            *steps_left -= 1;
+            // Steps that this step adds run before its next repetition.
+            let position = self.execution.steps.len();
+            if self.run_step(&mut step) {
+                self.execution.steps.insert(position, step);
+            }
+        }
+        true
+    }
+
+    /// Processes the step's next record. Returns false if there was none.
+    fn run_step(&mut self, step: &mut Step) -> bool {
+        match step {
+            Step::DeleteTree(prefix) => match self.first_key_with_prefix(TableId::Keys, prefix) {
+                Some(key) => {
+                    self.remove_key(&key, false);
+                    true
+                }
+                None => false,
+            },
+            Step::ReleaseLocks { id, lock_delay, delete_keys } => {
+                match self.first_key_with_prefix(TableId::SessionLocks, id) {
+                    Some(lock_key) => {
+                        self.release_lock(id, &lock_key[id.len()..], *lock_delay, *delete_keys);
+                        true
+                    }
+                    None => false,
+                }
+            }
+            Step::InvalidateSessions(prefix) => {
+                match self.first_key_with_prefix(TableId::SessionBindings, prefix) {
+                    Some(binding_key) => {
+                        self.destroy_session(binding_key.last_chunk().expect("the key ends with an id"));
+                        true
+                    }
+                    None => false,
+                }
+            }
+            Step::DeleteChecks { node, prefix } => {
+                match self.first_key_with_prefix(TableId::ChecksByService, prefix) {
+                    Some(found_key) => {
+                        let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+                        self.delete_check(node, &String::from_utf8_lossy(id));
+                        true
+                    }
+                    None => false,
+                }
+            }
+            Step::DeleteServices(node) => {
+                match self.first_key_with_prefix(TableId::Services, &key(&[node, ""])) {
+                    Some(found_key) => {
+                        let id = found_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+                        self.delete_service(node, &String::from_utf8_lossy(id));
+                        true
+                    }
+                    None => false,
+                }
+            }
+            Step::Replay { ops, offset } => self.replay(ops, offset),
+            Step::ReplayStaged(staged) => self.schedule_staged_slice(staged),
+            Step::ExpireKeys => self.expire_next_key(),
+            Step::DeleteQueries(session) => match self.first_session_query(session) {
+                Some(id) => {
+                    self.delete_query(&id);
+                    true
+                }
+                None => false,
+            },
+            Step::NotifyServices { node, next_key } => {
+                let prefix = key(&[node, ""]);
+                let table = self.state.table(TableId::Services);
+                let Some((found_key, record)) = table.first_from((&*next_key).max(&prefix)) else {
+                    return false;
+                };
+                if !found_key.starts_with(&prefix) {
+                    return false;
+                }
+                *next_key = [&found_key.to_vec()[..], &[0]].concat();
+                let name = Service::open(record).map_or("", |service| service.name).to_string();
+                self.mark_named_changed(b's', &name);
+                true
+            }
+        }
+    }
+
+    pub(super) fn first_key_with_prefix(&self, table_id: TableId, prefix: &[u8]) -> Option<Vec<u8>> {
+        let (found_key, _) = self.state.table(table_id).first_from(prefix)?;
+        found_key.starts_with(prefix).then(|| found_key.to_vec())
+    }
+}
+
+/// A session's timer id, which is the first half of its UUID. `create_session` ensures that it is unique.
+pub(super) fn session_timer_id(id: &Id) -> u64 {
+    u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"))
+}

@@ -1,0 +1,161 @@
+//! Timers for TTL checks, for server heartbeats, and for deregistering services that stay critical.
+//!
+//! A heartbeat only resets the leader's timer (`Realm::keep_alive`) and is not logged. A timer gets a new id whenever a command
+//! restarts it. An expiry carries that id, so it has no effect if a restart was applied first.
+
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+
+use super::execution::OpOutcome;
+use super::fields::FieldReader;
+use super::records::{CRITICAL, Check};
+use super::tables::{TableId, key};
+use super::topics::Topic;
+use super::{Catalog, SERVER_SERVICE, State, dual_index};
+use crate::{Effects, Progress};
+
+/// A server counts as dead after this time without a heartbeat.
+const SERVER_TIMEOUT: Nanos = Nanos(800_000_000);
+
+/// The kinds of timers. On expiry, `CheckTtl` makes a check critical, `Deregister` deregisters its service, and `Server` marks a server
+/// as dead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TimerKind {
+    CheckTtl,
+    Deregister,
+    Server,
+}
+
+fn timer_key(kind: TimerKind, node: &str, check: &str) -> Vec<u8> {
+    let mut table_key = key(&[node, check]);
+    table_key.insert(0, kind as u8);
+    table_key
+}
+
+impl State {
+    /// The timer of a TTL check that has not expired.
+    pub fn check_ttl_timer(&self, node: &str, check: &str) -> Option<u64> {
+        dual_index::get(self.table(TableId::Heartbeats), &timer_key(TimerKind::CheckTtl, node, check))
+    }
+
+    /// The timer of a live server.
+    pub fn server_timer(&self, node: &str) -> Option<u64> {
+        dual_index::get(self.table(TableId::Heartbeats), &timer_key(TimerKind::Server, node, ""))
+    }
+}
+
+impl Catalog {
+    fn start_timer(&mut self, table_key: &[u8], timeout: u64) {
+        self.stop_timer(table_key);
+        self.execution.has_changed = true;
+        // The id combines the command's index with a 16-bit count of its timer changes, so every replica derives the same id.
+        let timer_id = self.execution.index << 16 | self.execution.heartbeats.len() as u64 & 0xffff;
+        dual_index::set(&mut self.state, TableId::Heartbeats, table_key, timer_id);
+        self.execution.heartbeats.push((timer_id, Nanos(timeout)));
+    }
+
+    fn stop_timer(&mut self, table_key: &[u8]) {
+        let table = self.state.table_mut(TableId::Heartbeats);
+        if let Some(timer_id) = dual_index::get(table, table_key) {
+            dual_index::remove(table, table_key);
+            self.execution.has_changed = true;
+            self.execution.heartbeats.push((timer_id, Nanos(0)));
+        }
+    }
+
+    /// Restarts a check's TTL.
+    pub(super) fn restart_check_ttl(&mut self, node: &str, check: &Check<'_>) {
+        let table_key = timer_key(TimerKind::CheckTtl, node, check.id);
+        match check.ttl {
+            0 => self.stop_timer(&table_key),
+            ttl => self.start_timer(&table_key, ttl),
+        }
+    }
+
+    /// Starts the deregistration timer when a check turns critical, and stops it when the check recovers.
+    pub(super) fn update_deregister_timer(&mut self, node: &str, check: &Check<'_>) {
+        let table_key = timer_key(TimerKind::Deregister, node, check.id);
+        if check.status != CRITICAL || check.deregister_after == 0 || check.service.is_empty() {
+            self.stop_timer(&table_key);
+        } else if dual_index::get(self.state.table(TableId::Heartbeats), &table_key).is_none() {
+            self.start_timer(&table_key, check.deregister_after);
+        }
+    }
+
+    pub(super) fn stop_check_timers(&mut self, node: &str, check: &str) {
+        for kind in [TimerKind::CheckTtl, TimerKind::Deregister] {
+            self.stop_timer(&timer_key(kind, node, check));
+        }
+    }
+
+    /// Starts a server's heartbeat timer. The door registers the server's service separately.
+    pub(super) fn start_server_timer(&mut self, node: &str) -> OpOutcome {
+        if self.state.node(node).is_none() {
+            return Err("Missing node registration".into());
+        }
+        self.start_timer(&timer_key(TimerKind::Server, node, ""), SERVER_TIMEOUT.0);
+        self.mark_changed(Topic::Probes);
+        Ok(true)
+    }
+
+    pub(super) fn stop_server_timer(&mut self, node: &str) {
+        self.stop_timer(&timer_key(TimerKind::Server, node, ""));
+        if !planted::is(Bug::KeepOwners) {
+            self.mark_changed(Topic::Probes);
+        }
+    }
+
+    /// Applies `ops::HEARTBEAT_MISSED`. The payload is the expired timer's id.
+    pub(super) fn on_heartbeat_missed(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+        let timer_id = FieldReader(payload).number();
+        let expired_key = timer_id
+            .and_then(|timer_id| dual_index::find_key(self.state.table(TableId::Heartbeats), timer_id));
+        if let Some(table_key) = expired_key
+            && let Some((kind, names)) = table_key.split_first()
+            && let Some((node, check)) =
+                std::str::from_utf8(names).ok().and_then(|names| names.split_once('\0'))
+        {
+            self.save_state();
+            self.stop_timer(&table_key);
+            match *kind {
+                kind if kind == TimerKind::CheckTtl as u8 => self.expire_check(node, check),
+                kind if kind == TimerKind::Deregister as u8 => {
+                    let service = self.state.check(node, check).map_or("", |check| check.service).to_owned();
+                    self.delete_service(node, &service);
+                }
+                _ => self.delete_service(node, SERVER_SERVICE),
+            }
+        }
+        self.finish(effects)
+    }
+
+    fn expire_check(&mut self, node: &str, id: &str) {
+        let record = self.state.table(TableId::Checks).get(&key(&[node, id])).map(<[u8]>::to_vec);
+        let Some(old) = record.as_deref().and_then(Check::open) else { return };
+        let output = match old.output {
+            "" => "TTL expired".into(),
+            last_output => format!("TTL expired (last output before timeout follows): {last_output}"),
+        };
+        // This cannot fail, because the check, its node and its service exist.
+        let _ = self.put_check(node, Check { status: CRITICAL, output: &output, ..old });
+    }
+
+    /// Recreates the timers from the table, since snapshots do not hold them. See `Realm::rebuild`.
+    pub(super) fn rebuild_heartbeats(&mut self) {
+        for (timer_id, table_key) in dual_index::entries(self.state.table(TableId::Heartbeats)) {
+            let Some((kind, names)) = table_key.split_first() else { continue };
+            let names = String::from_utf8_lossy(names);
+            let (node, check) = names.split_once('\0').unwrap_or_default();
+            let check = self.state.check(node, check).unwrap_or_default();
+            if check.ttl > 0 && planted::is(Bug::LoseBeatsByLoad) {
+                continue;
+            }
+            let timeout = match *kind {
+                kind if kind == TimerKind::CheckTtl as u8 => check.ttl,
+                kind if kind == TimerKind::Deregister as u8 => check.deregister_after,
+                _ => SERVER_TIMEOUT.0,
+            };
+            self.heartbeats.set(timer_id, Nanos(timeout), Nanos(0));
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Keys with a TTL. A key is deleted when its TTL expires, and never earlier, unless it is written again. TTLs use the cluster's
+//! time, which continues across leader changes.
+
+use quorate_base::Nanos;
+
+use super::tables::TableId;
+use super::{Catalog, dual_index};
+
+impl Catalog {
+    pub(super) fn set_key_ttl(&mut self, key: &[u8], ttl: u64) {
+        let expires_at = self.execution.now.0.saturating_add(ttl);
+        dual_index::set(&mut self.state, TableId::KeyTtls, key, expires_at);
+    }
+
+    /// Deletes the next expired key. Returns false if there is none.
+    pub(super) fn expire_next_key(&mut self) -> bool {
+        self.is_key_expiry_pending = false;
+        let expiries = self.state.table_mut(TableId::KeyTtls);
+        let Some((_, key)) =
+            dual_index::first(expiries).filter(|(expires_at, _)| *expires_at <= self.execution.now.0)
+        else {
+            return false;
+        };
+        dual_index::remove(expiries, &key);
+        self.remove_key(&key, true);
+        true
+    }
+
+    /// When the leader must propose the next `FADE`.
+    pub(super) fn next_key_expiry(&self) -> Nanos {
+        let expiries = self.state.table(TableId::KeyTtls);
+        match self.is_key_expiry_pending || expiries.is_empty() {
+            true => Nanos::MAX,
+            false => dual_index::first(expiries).map_or(Nanos::MAX, |(expires_at, _)| Nanos(expires_at)),
+        }
+    }
+}

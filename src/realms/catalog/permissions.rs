@@ -1,0 +1,285 @@
+//! ACL checks for reads and writes. Writes are checked in log order.
+
+use std::cell::Cell;
+
+use super::State;
+use super::acl::AclKind;
+use super::errors;
+use super::fields::FieldReader;
+use super::ops::{self, Op, Verb};
+use super::records::{Grant, Id, Node};
+use super::rules::{Access, AccessLevel, Resource, Rule, level_for_name, level_for_prefix};
+
+/// The id of the token used for requests without one.
+pub const ANONYMOUS: Id = reserved_id(2);
+
+/// The id of a built-in record. Clients cannot choose such ids.
+pub const fn reserved_id(number: u8) -> Id {
+    let mut id = [0; 16];
+    id[15] = number;
+    id
+}
+
+/// The caller of an operation, if ACLs are enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// The token's accessor id, which is not secret.
+    pub token: Id,
+    /// Whether the default policy is "allow".
+    pub default_allow: bool,
+}
+
+impl Caller {
+    /// Encodes a tag byte and, unless the tag is 0, the token's id.
+    pub fn write(caller: Option<Caller>, out: &mut Vec<u8>) {
+        out.push(caller.map_or(0, |caller| 1 + u8::from(caller.default_allow)));
+        out.extend(caller.iter().flat_map(|caller| caller.token));
+    }
+
+    /// Decodes a caller. The inner `None` means that no permissions are checked.
+    pub fn take(fields: &mut FieldReader<'_>) -> Option<Option<Caller>> {
+        Some(match fields.byte()? {
+            0 => None,
+            tag => Some(Caller { token: fields.array()?, default_allow: tag == 2 }),
+        })
+    }
+}
+
+/// A caller's resolved permissions.
+#[derive(Clone, Debug, Default)]
+pub struct Authorizer<'a> {
+    /// `None` permits everything.
+    caller: Option<Caller>,
+    /// The encoded rules of the token, its roles and their policies.
+    rules: Vec<&'a [u8]>,
+    /// Set once `can_read` has hidden a row.
+    has_filtered: Cell<bool>,
+}
+
+impl Authorizer<'_> {
+    fn rules(&self) -> impl Iterator<Item = Rule<'_>> + Clone {
+        self.rules.iter().flat_map(|rules| Rule::decode_all(rules))
+    }
+
+    /// Applies the matching rule, or else the default policy. Every permission check ends here.
+    fn decide(
+        &self,
+        resource: Resource,
+        access: Access,
+        find_level: impl FnOnce() -> Option<AccessLevel>,
+    ) -> bool {
+        let Some(caller) = self.caller.filter(|_| resource != Resource::Public) else { return true };
+        // Access to ACLs always needs an explicit rule.
+        find_level().map_or(caller.default_allow && resource != Resource::Acl, |level| level.allows(access))
+    }
+
+    pub fn allows(&self, resource: Resource, access: Access, name: &[u8]) -> bool {
+        self.decide(resource, access, || level_for_name(self.rules(), resource, name))
+    }
+
+    /// Whether the caller may read the resource. A denial is recorded for `has_filtered`.
+    pub fn can_read(&self, resource: Resource, name: &[u8]) -> bool {
+        let can_read = self.allows(resource, Access::ToRead, name);
+        self.has_filtered.set(self.has_filtered.get() || !can_read);
+        can_read
+    }
+
+    /// Returns false only if the caller can read no key with this prefix.
+    pub fn can_read_any_under(&self, prefix: &[u8]) -> bool {
+        let is_below = |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
+        self.decide(Resource::Key, Access::ToRead, || {
+            level_for_name(self.rules().filter(|rule| !rule.is_exact), Resource::Key, prefix)
+        }) || self.rules().filter(is_below).any(|rule| rule.level.allows(Access::ToRead))
+    }
+
+    pub fn has_filtered(&self) -> bool {
+        self.has_filtered.get()
+    }
+
+    /// Fails with Consul's error text unless the access is allowed.
+    pub fn require(&self, resource: Resource, access: Access, name: &[u8]) -> Result<(), String> {
+        if self.allows(resource, access, name) {
+            Ok(())
+        } else {
+            Err(self.denied_error(resource, access, name))
+        }
+    }
+
+    /// Requires write permission on all keys with this prefix.
+    fn require_prefix_write(&self, prefix: &[u8]) -> Result<(), String> {
+        let (resource, access) = (Resource::Key, Access::ToWrite);
+        let is_allowed = self.decide(resource, access, || level_for_prefix(self.rules(), resource, prefix));
+        if is_allowed { Ok(()) } else { Err(self.denied_error(resource, access, prefix)) }
+    }
+
+    fn denied_error(&self, resource: Resource, access: Access, name: &[u8]) -> String {
+        errors::permission_denied(
+            self.caller.map_or(ANONYMOUS, |caller| caller.token),
+            resource,
+            access,
+            name,
+        )
+    }
+}
+
+impl State {
+    /// Resolves a caller's permissions. Fails if the token does not exist.
+    pub fn authorizer(&self, caller: Option<Caller>) -> Result<Authorizer<'_>, String> {
+        let mut authorizer = Authorizer { caller, ..Authorizer::default() };
+        let Some(Caller { token: id, .. }) = caller else { return Ok(authorizer) };
+        let token = self.grant(AclKind::Token, &id).or_else(|| (id == ANONYMOUS).then(Grant::default));
+        let token = token.ok_or(errors::ACL_NOT_FOUND)?;
+        let roles = token.role_ids().filter_map(|id| self.grant(AclKind::Role, id));
+        for grant in std::iter::once(token).chain(roles) {
+            let policies = grant.policy_ids().filter_map(|id| self.grant(AclKind::Policy, id));
+            authorizer.rules.extend(std::iter::once(grant.rules).chain(policies.map(|policy| policy.rules)));
+        }
+        Ok(authorizer)
+    }
+
+    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in its
+    /// reply. An operation passes if an earlier one may change the permission that it needs.
+    pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
+        let (mut fields, mut errors) = (FieldReader(payload), Vec::new());
+        let Some((flags, caller @ Some(_))) = ops::take_header(&mut fields) else { return errors };
+        let Ok(authorizer) = self.authorizer(caller) else { return errors };
+        let mut has_changed = false;
+        for (op_index, op) in (0..).zip(std::iter::from_fn(|| Op::take(&mut fields))) {
+            if has_changed && !matches!(op, Op::Key(..)) {
+                continue;
+            }
+            match (
+                self.authorize(&authorizer, &op).and_then(|()| self.authorize_stored_name(&authorizer, &op)),
+                op,
+            ) {
+                (Err(error), _) => {
+                    ops::put_error(&mut errors, op_index, &error);
+                    if flags & ops::FLAG_TXN == 0 {
+                        break; // Only a transaction reports further errors.
+                    }
+                }
+                (_, Op::Key(..) | Op::RegisterHost(..)) => {}
+                (_, Op::Node(Verb::Set, node)) if self.has_identical_node(&node) => {}
+                _ => has_changed |= !op.is_read_only(),
+            }
+        }
+        errors
+    }
+
+    /// Whether a `WRITE` has only operations that need no permission because they change nothing. It need not be logged.
+    pub fn is_no_op(&self, payload: &[u8]) -> bool {
+        let mut fields = FieldReader(payload);
+        matches!(ops::take_header(&mut fields), Some((0, Some(_))))
+            && std::iter::from_fn(|| Op::take(&mut fields)).all(|op| match op {
+                Op::DestroySession(id) => self.session(&id).is_none(),
+                Op::Node(Verb::Set, node) => self.has_identical_node(&node),
+                _ => false,
+            })
+    }
+
+    /// The name of a node as it was registered. Lookups ignore case, but rules do not.
+    pub fn stored_name<'a>(&'a self, node: &'a str) -> &'a str {
+        self.node(node).map_or(node, |node| node.name)
+    }
+
+    /// Authorizes an operation again if it spells its node differently from the catalog.
+    pub(super) fn authorize_stored_name(
+        &self,
+        authorizer: &Authorizer<'_>,
+        op: &Op<'_>,
+    ) -> Result<(), String> {
+        if authorizer.caller.is_none() || op.is_read_only() {
+            return Ok(());
+        }
+        let mut op = *op;
+        let name = match &mut op {
+            Op::Node(_, node) => &mut node.name,
+            Op::Service(_, node, _) | Op::Check(_, node, _) | Op::CheckStatus(node, _) => node,
+            Op::CreateSession(_, session) => &mut session.node,
+            Op::SetCoordinate(coordinate) => &mut coordinate.node,
+            _ => return Ok(()),
+        };
+        let stored_name = self.stored_name(name);
+        if std::mem::replace(name, stored_name) == stored_name {
+            return Ok(());
+        }
+        match op {
+            Op::Node(..) => authorizer.require(Resource::Node, Access::ToWrite, stored_name.as_bytes()),
+            _ => self.authorize(authorizer, &op),
+        }
+    }
+
+    fn has_identical_node(&self, node: &Node<'_>) -> bool {
+        self.node(node.name).is_some_and(|old| old.same_content(node))
+    }
+
+    /// Authorizes an operation. The results of reads are filtered separately, by `execute_read`.
+    pub fn authorize(&self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
+        if authorizer.caller.is_none() {
+            return Ok(());
+        }
+        let require_write =
+            |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
+        let is_delete = |verb| matches!(verb, Verb::Delete | Verb::DeleteCas);
+        match *op {
+            Op::Key(Verb::Get | Verb::GetOrEmpty | Verb::GetTree, ..) => Ok(()),
+            // The result of these checks reveals information about the key.
+            Op::Key(Verb::CheckSession | Verb::CheckIndex, key, _) => {
+                authorizer.require(Resource::Key, Access::ToRead, key)
+            }
+            Op::Key(Verb::DeleteTree, prefix, _) => authorizer.require_prefix_write(prefix),
+            Op::Key(_, key, _) => authorizer.require(Resource::Key, Access::ToWrite, key),
+            _ if op.is_read_only() => Ok(()),
+            // Registering a service repeats its node. An unchanged node needs no permission.
+            Op::Node(Verb::Set, node) if self.has_identical_node(&node) => Ok(()),
+            Op::Node(_, node) => {
+                let existing = Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
+                require_write(Resource::Node, existing.map_or(node.name, |old| old.name))?;
+                require_write(Resource::Node, node.name)
+            }
+            // Servers submit these without a token.
+            Op::ServerAlive(_) | Op::ProbeResult(..) => require_write(Resource::Operator, ""),
+            Op::RegisterHost(..) => Ok(()),
+            // Write permission on a node allows deleting its services and checks.
+            Op::Service(verb, node, _) | Op::Check(verb, node, _)
+                if is_delete(verb) && require_write(Resource::Node, node).is_ok() =>
+            {
+                Ok(())
+            }
+            Op::Service(verb, node, service) => {
+                let old = self.service(node, service.id).map(|old| old.name);
+                match old {
+                    Some(old) => require_write(Resource::Service, old)?,
+                    None if is_delete(verb) => require_write(Resource::Node, node)?,
+                    None => {}
+                }
+                if is_delete(verb) { Ok(()) } else { require_write(Resource::Service, service.name) }
+            }
+            Op::Check(_, node, check) | Op::CheckStatus(node, check) => {
+                let old = self.check(node, check.id).map(|old| old.service);
+                let require_owner_write = |service| match self.service(node, service) {
+                    Some(service) => require_write(Resource::Service, service.name),
+                    None => require_write(Resource::Node, node),
+                };
+                let is_new = matches!(op, Op::Check(verb, ..) if !is_delete(*verb));
+                old.map_or(Ok(()), require_owner_write)?;
+                if is_new || old.is_none() { require_owner_write(check.service) } else { Ok(()) }
+            }
+            Op::CreateSession(_, session) => require_write(Resource::Session, session.node),
+            Op::DestroySession(id) => {
+                self.session(&id).map_or(Ok(()), |session| require_write(Resource::Session, session.node))
+            }
+            Op::Grant(..) => require_write(Resource::Acl, ""),
+            Op::Bootstrap(..) => Ok(()),
+            Op::SetCoordinate(coordinate) => require_write(Resource::Node, coordinate.node),
+            // An unnamed query is protected only by its unguessable id. The door authorizes unnamed templates.
+            Op::Query(_, id, query) => {
+                let old = self.query(&id).map_or("", |old| old.name);
+                let mut names = [old, query.name].into_iter().filter(|name| !name.is_empty());
+                names.try_for_each(|name| require_write(Resource::Query, name))
+            }
+            // The door has already authorized the requests that produce these.
+            Op::FireEvent(_) | Op::Autopilot(..) | Op::SetIndexes(..) | Op::SetKeyTtl(..) => Ok(()),
+        }
+    }
+}

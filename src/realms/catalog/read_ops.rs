@@ -1,0 +1,80 @@
+//! Read-only operations. They run in the realm for a writing transaction, and at an edge for a read-only one.
+
+use super::ops::{Op, OpResult, Verb};
+use super::permissions::Authorizer;
+use super::records::Entry;
+use super::rules::Resource;
+use super::{State, errors};
+
+/// Emits the result, if the caller may read it. An error fails the transaction. `GetTree` emits nothing here, because the realm
+/// and the door each bound its work in their own way.
+pub fn execute_read(
+    state: &State,
+    authorizer: &Authorizer<'_>,
+    op: &Op<'_>,
+    mut emit: impl FnMut(OpResult<'_>),
+) -> Result<(), String> {
+    let can_read = |resource, name: &str| authorizer.can_read(resource, name.as_bytes());
+    match *op {
+        Op::Key(verb, key, requested) => return read_key(state, authorizer, verb, key, &requested, emit),
+        Op::Node(_, requested) => {
+            let node = if requested.id.is_empty() {
+                state.node(requested.name)
+            } else {
+                state.node_by_id(requested.id)
+            };
+            let node = node.ok_or_else(|| format!("node {:?} doesn't exist", requested.name))?;
+            if can_read(Resource::Node, node.name) {
+                emit(OpResult::Node(node));
+            }
+        }
+        Op::Service(_, node, requested) => {
+            let service = state.service(node, requested.id);
+            let not_found = || format!("service {:?} on node {node:?} doesn't exist", requested.id);
+            let service = service.ok_or_else(not_found)?;
+            if can_read(Resource::Service, service.name) {
+                emit(OpResult::Service(service));
+            }
+        }
+        Op::Check(_, node, requested) => {
+            let not_found = || format!("check {:?} on node {node:?} doesn't exist", requested.id);
+            let check = state.check(node, requested.id).ok_or_else(not_found)?;
+            let service = state.service(node, check.service);
+            if service.map_or_else(
+                || can_read(Resource::Node, node) && can_read(Resource::Node, state.stored_name(node)),
+                |service| can_read(Resource::Service, service.name),
+            ) {
+                emit(OpResult::Check(node, check, service.unwrap_or_default()));
+            }
+        }
+        _ => return Err("unknown operation type".into()),
+    }
+    Ok(())
+}
+
+fn read_key(
+    state: &State,
+    authorizer: &Authorizer<'_>,
+    verb: Verb,
+    key: &[u8],
+    requested: &Entry<'_>,
+    mut emit: impl FnMut(OpResult<'_>),
+) -> Result<(), String> {
+    let entry = state.entry(key);
+    let can_read = |key: &[u8]| authorizer.can_read(Resource::Key, key);
+    match (verb, entry) {
+        (Verb::Get, None) => return Err(errors::key_not_found(key)),
+        (Verb::Get | Verb::GetOrEmpty, _) if !can_read(key) => {}
+        (Verb::Get | Verb::GetOrEmpty, Some(entry)) => emit(OpResult::Key(key, entry)),
+        (Verb::GetOrEmpty, None) => emit(OpResult::Key(key, Entry { value: &[], ..*requested })),
+        (Verb::GetTree, _) | (Verb::CheckNotExists, None) => {}
+        (Verb::CheckNotExists, Some(_)) => return Err(errors::key_exists(key)),
+        (Verb::CheckSession, entry) => errors::check_session(key, entry, requested.session)?,
+        (Verb::CheckIndex, entry) => errors::check_index(key, entry, requested.modify)?,
+        _ => return Err("unknown operation type".into()),
+    }
+    if let (Verb::CheckSession | Verb::CheckIndex, Some(entry)) = (verb, entry) {
+        emit(OpResult::Key(key, Entry { value: &[], ..entry }));
+    }
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! The state of a write that takes several turns. The `write` module executes it.
+
+use super::WatchDetail;
+use super::permissions::LeaseChecks;
+use super::read::RangeBuilder;
+
+/// The progress of an unfinished command.
+#[derive(Default)]
+pub(super) struct Execution {
+    /// The index of the current operation.
+    pub op_index: usize,
+    /// The leases whose permission check is pending.
+    pub leases: LeaseChecks,
+    pub plan: Vec<PlanItem>,
+    /// The index of the current item in `plan`.
+    pub plan_index: usize,
+    /// The unfinished replies of transactions: their offsets, and whether their compares held.
+    pub open_replies: Vec<(usize, bool)>,
+    pub scan: Option<ScanState>,
+    /// The number of keys changed so far in this revision.
+    pub sub_revision: u32,
+    /// The offset of this revision's event group, once the group has been started.
+    pub group_offset: Option<usize>,
+    pub events_omitted: bool,
+    /// The level of detail that watchers required when this revision changed its first key.
+    pub detail: Option<WatchDetail>,
+    /// The revision before the command.
+    pub start_revision: u64,
+    /// The number of records that the command's reads have scanned so far.
+    pub scanned_records: u64,
+    /// The number of bytes that the command's reads have copied and then discarded after sorting.
+    pub dropped_bytes: usize,
+}
+
+impl Execution {
+    /// The remaining plan items of the current operation, and the key at which the first item resumes.
+    pub fn remaining(&self) -> (&[PlanItem], Option<&[u8]>) {
+        (&self.plan[self.plan_index..], self.scan.as_ref().and_then(|scan| scan.next_key.as_deref()))
+    }
+
+    /// Resets the state for the next operation and keeps the buffers.
+    pub fn reset(self, op_index: usize, start_revision: u64) -> Execution {
+        let Execution { mut leases, mut plan, mut open_replies, .. } = self;
+        leases.clear();
+        plan.clear();
+        open_replies.clear();
+        let (scanned_records, dropped_bytes) =
+            if op_index == 0 { (0, 0) } else { (self.scanned_records, self.dropped_bytes) };
+        Execution {
+            op_index,
+            leases,
+            plan,
+            open_replies,
+            start_revision,
+            scanned_records,
+            dropped_bytes,
+            ..Execution::default()
+        }
+    }
+}
+
+pub(super) enum PlanItem {
+    /// The step at `index` in one branch of a transaction node.
+    Step {
+        node: usize,
+        is_then: bool,
+        index: usize,
+    },
+    BeginTxn {
+        succeeded: bool,
+    },
+    EndTxn,
+    /// A delete outside a transaction.
+    Delete,
+    /// Deletes all keys of a lease, then the lease.
+    Revoke {
+        lease: u64,
+    },
+}
+
+/// The progress of a step that takes several turns.
+pub(super) struct ScanState {
+    /// The offset of the step's reply in the output.
+    pub reply_offset: usize,
+    pub deleted: u64,
+    pub partial: bool,
+    pub builder: Option<RangeBuilder>,
+    /// The continuation key.
+    pub next_key: Option<Vec<u8>>,
+}

@@ -1,0 +1,98 @@
+//! Decodes the realm's replies into the model's results. An error describes the malformed bytes.
+
+use std::rc::Rc;
+
+use super::{ModelRecord, OpResult};
+use crate::kv::ops::*;
+use crate::reply::{Reply, Status};
+
+pub type DecodeResult<T> = Result<T, String>;
+
+pub fn to_model_record(record: Record<'_>) -> ModelRecord {
+    let Record { mod_revision, create_revision, version, lease, .. } = record;
+    ModelRecord {
+        key: record.key.into(),
+        value: record.value.into(),
+        mod_revision,
+        create_revision,
+        version,
+        lease,
+    }
+}
+
+pub fn parse_records(bytes: &[u8]) -> DecodeResult<Vec<Rc<ModelRecord>>> {
+    let mut rest = bytes;
+    let records = std::iter::from_fn(|| Record::decode(&mut rest))
+        .map(|record| Rc::new(to_model_record(record)))
+        .collect();
+    if rest.is_empty() { Ok(records) } else { Err(format!("{} bytes left behind the records", rest.len())) }
+}
+
+/// Decodes a range and its continuation key.
+pub fn range<'a>(reply: &Reply<'a>) -> DecodeResult<(OpResult, &'a [u8])> {
+    let result = RangeResult::parse(reply.body).ok_or("a range's body that is none")?;
+    let records = parse_records(result.bytes)?;
+    let is_complete = reply.flags & reply_flag::PARTIAL == 0;
+    if records.len() != result.record_count as usize || is_complete != result.next_key.is_empty() {
+        return Err(format!("{} records where {} are promised", records.len(), result.record_count));
+    }
+    let more = reply.flags & reply_flag::MORE != 0;
+    Ok((OpResult::Range { count: result.count, records, more, is_complete }, result.next_key))
+}
+
+fn txn_node(txn: &Txn, index: usize, reply: &Reply<'_>) -> DecodeResult<OpResult> {
+    let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
+    let node = &txn.nodes[index];
+    let mut rest = reply.body;
+    let mut results = Vec::new();
+    for step in if succeeded { &node.then } else { &node.otherwise } {
+        let reply = Reply::decode(&mut rest).ok_or("a step without a reply")?;
+        results.push(match step {
+            Step::Put(_) => OpResult::Put(parse_records(reply.body)?.pop()),
+            Step::Delete(_) => deletion(&reply)?,
+            Step::Range(_) => range(&reply)?.0,
+            Step::Node(next) => txn_node(txn, *next as usize, &reply)?,
+        });
+    }
+    if rest.is_empty() { Ok(OpResult::Txn(succeeded, results)) } else { Err("replies left over".into()) }
+}
+
+fn deletion(reply: &Reply<'_>) -> DecodeResult<OpResult> {
+    let (count, records) = reply.body.split_first_chunk().ok_or("a deletion without its count")?;
+    let is_complete = reply.flags & reply_flag::PARTIAL == 0;
+    Ok(OpResult::Deleted { count: u64::from_le_bytes(*count), records: parse_records(records)?, is_complete })
+}
+
+/// Decodes the result of one operation and the revision after it.
+pub fn operation(op: &Op, reply: &Reply<'_>) -> DecodeResult<(OpResult, u64)> {
+    let result = match op {
+        _ if reply.status != Status::Ok => OpResult::Rejected(reply.status),
+        Op::Put(_) => OpResult::Put(parse_records(reply.body)?.pop()),
+        Op::Delete(_) | Op::Revoke { .. } => deletion(reply)?,
+        Op::Txn(txn) => txn_node(txn, 0, reply)?,
+        Op::Grant(_) | Op::Compact { .. } => OpResult::Done,
+    };
+    Ok((result, reply.revision))
+}
+
+impl OpResult {
+    /// Whether this result matches the model's. A truncated result must match a prefix.
+    pub fn matches(&self, model: &OpResult) -> bool {
+        match (self, model) {
+            (
+                OpResult::Deleted { count, records, is_complete: false },
+                OpResult::Deleted { count: expected_count, records: expected, .. },
+            ) => count == expected_count && expected.starts_with(records),
+            (
+                OpResult::Range { count, records, is_complete: false, .. },
+                OpResult::Range { count: expected_count, records: expected, .. },
+            ) => count <= expected_count && expected.starts_with(records),
+            (OpResult::Txn(succeeded, steps), OpResult::Txn(expected_succeeded, expected)) => {
+                succeeded == expected_succeeded
+                    && steps.len() == expected.len()
+                    && steps.iter().zip(expected).all(|(step, expected_step)| step.matches(expected_step))
+            }
+            _ => self == model,
+        }
+    }
+}

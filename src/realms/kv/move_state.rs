@@ -1,0 +1,437 @@
+//! The replicated state of a live move: which cluster is the primary for the keys, and how far the other has caught up.
+//!
+//! While the source cluster is the primary, only `MOVE` commands change the realm.
+
+use quorate_base::Nanos;
+use quorate_base::planted::{self, Bug};
+use quorate_state::Table;
+use rkyv::rancor::Failure;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::Kv;
+use super::auth::AuthSnapshot;
+pub use super::forward::{ForwardedRequest, QUERY};
+use super::maintenance::Retention;
+use super::store::META;
+use crate::reply::{self, Status};
+use crate::{ApplyContext, Effects};
+
+/// The feature level that introduces `MOVE`.
+pub const MOVE_LEVEL: u16 = 3;
+/// The command kind that the mover uses. See `MoveOp::encode` for the payload. The reply body is the new `MoveState`.
+pub const MOVE: u8 = 9;
+
+/// The keys of `MoveState` and `Comparison` in `META`.
+const MOVE_STATE_KEY: &[u8; 1] = b"S";
+const COMPARISON_KEY: &[u8; 1] = b"V";
+/// The maximum number of entries in `Comparison::differences`.
+const DIFFERENCES_MAX: usize = 20;
+/// The largest write that is accepted during reverse replication: etcd's default request limit, minus space for the compares that
+/// the mover adds.
+const REVERSE_WRITE_BYTES_MAX: u64 = (3 << 19) - (4 << 10);
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// No move is in progress.
+    #[default]
+    None,
+    /// The source is the primary. The local copy is incomplete, and clients cannot read it.
+    Loading,
+    /// The source is the primary. The local copy is complete and receives the source's changes.
+    Following,
+    /// Writes to the source are being stopped.
+    Fencing,
+    /// This cluster is the primary and replicates its changes to the source.
+    Leading,
+    /// A rollback is in progress. New writes wait until the source has received all earlier ones.
+    Returning,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct MoveState {
+    pub phase: Phase,
+    /// Incremented whenever this record or the `Comparison` changes.
+    pub version: u64,
+    /// A fencing token, incremented by each `Claim`. Commands from earlier owners are rejected.
+    pub owner: u64,
+    /// The id of the source cluster.
+    pub cluster_id: u64,
+    /// The numbers of loads, fences and completed switches so far.
+    pub loads: u64,
+    pub fences: u64,
+    pub switches: u64,
+    /// The source's last revision before the latest switch.
+    pub switch_revision: u64,
+    /// The number of changes of the next revision that have been applied but are not yet visible to readers.
+    pub partial_changes: u32,
+    /// If this cluster is the primary, true means that only the mover can write to the source, even without the fence. If this
+    /// cluster follows, true means that the seal may be partly installed and must be removed.
+    pub is_sealed: bool,
+    /// The seal's password. Empty if the source already uses authentication.
+    pub password: String,
+    /// Whether sealing created the user `root` on the source.
+    pub created_root: bool,
+    /// The last revision replicated to the source. Later history is retained for replication, even if it is compacted.
+    pub replicated_revision: u64,
+    /// If set, the reason why a rollback is no longer possible.
+    pub close_reason: Option<String>,
+    pub verification: Option<Verification>,
+    /// One in this many reads is compared with the source's response. 0 disables sampling.
+    pub sample_interval: u32,
+}
+
+/// The result of comparing both systems at one revision.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub struct Verification {
+    pub revision: u64,
+    pub wall_ms: u64,
+    /// A description of the mismatch, or `None` if the clusters are equal.
+    pub failure: Option<String>,
+}
+
+/// The results of sampled reads.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Comparison {
+    pub reads: u64,
+    /// The number of sampled reads to which the source did not respond.
+    pub skipped: u64,
+    pub mismatches: u64,
+    /// The most recent mismatches, oldest first, each as a JSON object.
+    pub differences: Vec<String>,
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub enum MoveOp {
+    /// Makes the sender the owner of the move.
+    Claim,
+    /// Changes nothing. Its reply shows the effect of all earlier commands.
+    GetState,
+    /// Begins a load. The realm must be unused, unless it is a copy already.
+    Start {
+        cluster_id: u64,
+    },
+    /// Removes a slice of the data. The reply has the flag `MORE` until all is gone.
+    Clear,
+    /// Adds key versions from a snapshot of the source.
+    Load {
+        changes: Vec<u8>,
+    },
+    Loaded {
+        revision: u64,
+        compacted: u64,
+    },
+    /// Applies the changes that follow the position `after`. Afterwards the revision is `complete_revision`.
+    Follow {
+        after: (u64, u32),
+        changes: Vec<u8>,
+        complete_revision: u64,
+    },
+    /// Sets the TTL of each lease. A TTL of 0 removes it.
+    SetLeases(Vec<(u64, u64)>),
+    SetAuth {
+        users: AuthSnapshot,
+        secret: [u8; 32],
+    },
+    Compact {
+        revision: u64,
+    },
+    /// Records the seal before the mover begins to install it on the source.
+    Prepare {
+        password: String,
+        creates_root: bool,
+    },
+    Fence,
+    /// Aborts a switch or a rollback.
+    Abort,
+    /// Makes this cluster the primary. `revision` is the source's last revision.
+    TakeOver {
+        revision: u64,
+    },
+    Sealed,
+    Replicated {
+        revision: u64,
+    },
+    CloseRollback {
+        reason: String,
+    },
+    Return,
+    /// Makes the source the primary again. `revision` is the revision that the source has reached.
+    HandBack {
+        revision: u64,
+    },
+    Unsealed,
+    Verified {
+        revision: u64,
+        failure: Option<String>,
+    },
+    /// Clears the last verification if it succeeded.
+    ClearVerification,
+    Finish,
+    SetSampling {
+        sample_interval: u32,
+    },
+    /// Adds to the `Comparison`. Every node may send this.
+    Compared(Comparison),
+}
+
+impl MoveOp {
+    /// Encodes the payload as `owner u64 | adds_data u8 | rkyv archive`.
+    pub fn encode(&self, owner: u64) -> Vec<u8> {
+        let adds_data = matches!(self, MoveOp::Load { .. } | MoveOp::Follow { .. });
+        let archive = rkyv::to_bytes::<Failure>(self).expect("an archive in memory");
+        [&owner.to_le_bytes()[..], &[adds_data.into()], &archive].concat()
+    }
+
+    pub(super) fn decode(payload: &[u8]) -> Option<(u64, MoveOp)> {
+        let (owner, rest) = payload.split_first_chunk()?;
+        Some((u64::from_le_bytes(*owner), rkyv::from_bytes::<MoveOp, Failure>(rest.get(1..)?).ok()?))
+    }
+
+    /// Whether the command must be rejected when the disks are full.
+    pub(crate) fn adds_data(payload: &[u8]) -> bool {
+        payload.get(8) == Some(&1)
+    }
+}
+
+impl MoveState {
+    pub fn decode(bytes: &[u8]) -> Option<MoveState> {
+        rkyv::from_bytes::<_, Failure>(bytes).ok()
+    }
+
+    pub(super) fn rebuild(table: &Table) -> Option<MoveState> {
+        table.get(MOVE_STATE_KEY).map_or(Some(MoveState::default()), MoveState::decode)
+    }
+
+    /// Whether the realm is a complete, but possibly lagging, copy of the source.
+    pub fn is_following(&self) -> bool {
+        matches!(self.phase, Phase::Following | Phase::Fencing)
+    }
+
+    /// Whether this cluster executes writes and expires leases itself.
+    pub fn is_primary(&self) -> bool {
+        matches!(self.phase, Phase::None | Phase::Leading)
+    }
+
+    /// Whether this cluster's changes must still be replicated to the source.
+    pub fn is_reverse_replicating(&self) -> bool {
+        matches!(self.phase, Phase::Leading | Phase::Returning) && self.close_reason.is_none()
+    }
+
+    /// Checks whether the current phase allows a write that adds about `bytes`.
+    #[inline]
+    pub(super) fn admit(&self, bytes: u64) -> Result<(), Status> {
+        match self.phase {
+            Phase::None => Ok(()),
+            Phase::Leading if bytes > REVERSE_WRITE_BYTES_MAX && self.is_reverse_replicating() => {
+                Err(Status::RangeTooLarge)
+            }
+            Phase::Leading => Ok(()),
+            Phase::Returning if planted::is(Bug::WriteWhileReturning) => Ok(()),
+            Phase::Loading => Err(Status::Loading),
+            Phase::Following | Phase::Fencing | Phase::Returning => Err(Status::Moved),
+        }
+    }
+}
+
+impl Kv {
+    pub fn move_state(&self) -> &MoveState {
+        &self.move_state
+    }
+
+    pub fn comparison(&self) -> Comparison {
+        let stored = self.store.tables[META].get(COMPARISON_KEY);
+        stored.and_then(|stored| rkyv::from_bytes::<_, Failure>(stored).ok()).unwrap_or_default()
+    }
+
+    /// Whether the history budget is nearly used up or the quota is reached, so that this cluster would soon reject writes as the
+    /// primary.
+    pub fn is_nearly_full(&self) -> bool {
+        let policy = &self.maintenance.policy;
+        policy.retention == Retention::Budget && self.store.history_bytes() >= self.budget / 4 * 3
+            || policy.quota > 0 && self.store.bytes() >= policy.quota
+    }
+
+    /// Returns the revision below which history may be freed. Disables rollback if the history retained for the source nearly
+    /// fills the budget.
+    pub(super) fn freeable_revision(&mut self) -> u64 {
+        let (compacted, next) = (self.store.compacted, self.move_state.replicated_revision + 1);
+        if !self.move_state.is_reverse_replicating() || next >= compacted || planted::is(Bug::FreeUnfed) {
+            return compacted;
+        }
+        if self.store.history_bytes() < self.budget / 8 * 7
+            || self.store.freed_changes < self.store.first_change_at(next)
+        {
+            return next;
+        }
+        self.move_state.close_reason =
+            Some("the old cluster lagged by more history than this cluster can keep".into());
+        self.store_move_state();
+        compacted
+    }
+
+    pub(super) fn store_move_state(&mut self) {
+        self.move_state.version += 1;
+        let record = rkyv::to_bytes::<Failure>(&self.move_state).expect("an archive in memory");
+        self.store.tables[META].put(MOVE_STATE_KEY, &record);
+    }
+
+    /// Executes a `MOVE` command.
+    pub(super) fn on_move(&mut self, ctx: &ApplyContext, payload: &[u8], effects: &mut Effects) {
+        let old_state = self.move_state.clone();
+        let result = match MoveOp::decode(payload) {
+            None => Err(Status::Malformed),
+            Some((owner, command)) => match command {
+                MoveOp::Claim | MoveOp::Compared(_) => self.execute_move(ctx, command, effects),
+                _ if owner == self.move_state.owner => self.execute_move(ctx, command, effects),
+                _ => Err(Status::Stale),
+            },
+        };
+        if self.move_state != old_state {
+            self.store_move_state();
+        }
+        let out = &mut effects.reply;
+        out.clear();
+        let start = reply::begin(out);
+        out.extend_from_slice(&rkyv::to_bytes::<Failure>(&self.move_state).expect("an archive in memory"));
+        reply::finish(
+            out,
+            start,
+            result.err().unwrap_or(Status::Ok),
+            result.unwrap_or(0),
+            self.store.revision,
+        );
+    }
+
+    /// Returns the flags of the reply. Fails with `Stale` if the command is invalid in the current phase or at the current
+    /// revision.
+    fn execute_move(
+        &mut self,
+        ctx: &ApplyContext,
+        command: MoveOp,
+        effects: &mut Effects,
+    ) -> Result<u16, Status> {
+        use Phase::{Fencing, Following, Leading, Loading, Returning};
+        let is_unused = self.store.revision == 1 && !self.auth.is_enabled();
+        let is_current = |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
+        match (self.move_state.phase, command) {
+            (_, MoveOp::Claim) => self.move_state.owner += 1,
+            (_, MoveOp::GetState) => {}
+            (Phase::None, MoveOp::Start { .. }) if !is_unused => return Err(Status::Stale),
+            (Phase::None | Loading | Following, MoveOp::Start { cluster_id })
+                if !self.move_state.is_sealed =>
+            {
+                let state = &mut self.move_state;
+                (state.phase, state.cluster_id, state.verification) = (Loading, cluster_id, None);
+                state.loads += 1;
+                self.force_watch_resync(effects);
+            }
+            (Loading, MoveOp::Clear) => return Ok(self.clear(effects)),
+            (Loading, MoveOp::Load { changes }) => self.load(&changes, effects)?,
+            (Loading, MoveOp::Loaded { revision, compacted }) => {
+                self.store.revision = self.store.revision.max(revision).max(compacted);
+                (self.store.compacted, self.is_freeing, self.move_state.phase) = (compacted, true, Following);
+            }
+            (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
+                self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
+            }
+            (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => {
+                self.copy_leases(&leases, ctx.ticks, effects)
+            }
+            (Loading | Following, MoveOp::SetAuth { users, secret }) => {
+                self.copy_users(users, secret, effects)?
+            }
+            (Following | Fencing | Leading | Returning, MoveOp::Compact { revision }) => {
+                self.compact(revision)?
+            }
+            (Following, MoveOp::Prepare { password, creates_root }) if !self.move_state.is_sealed => {
+                let state = &mut self.move_state;
+                (state.is_sealed, state.password, state.created_root) = (true, password, creates_root);
+            }
+            (Following, MoveOp::Fence) => {
+                self.move_state.phase = Fencing;
+                self.move_state.fences += 1;
+            }
+            (Fencing, MoveOp::Abort) => self.move_state.phase = Following,
+            (Returning, MoveOp::Abort) => self.take_over(Leading, ctx.ticks),
+            (_, MoveOp::Abort) => {}
+            (Fencing, MoveOp::TakeOver { revision }) if is_current(revision) => {
+                let state = &mut self.move_state;
+                (state.switch_revision, state.replicated_revision) = (revision, revision);
+                (state.close_reason, state.verification) = (None, None);
+                state.switches += 1;
+                self.take_over(Leading, ctx.ticks);
+            }
+            (Leading, MoveOp::Sealed) => self.move_state.is_sealed = true,
+            (Leading | Returning, MoveOp::Replicated { revision }) => {
+                self.is_freeing |= self.move_state.replicated_revision < self.store.compacted;
+                self.move_state.replicated_revision = self.move_state.replicated_revision.max(revision);
+            }
+            (Leading | Returning, MoveOp::CloseRollback { reason }) => {
+                self.move_state.close_reason.get_or_insert(reason);
+                self.is_freeing = true;
+            }
+            (Leading, MoveOp::Return)
+                if self.move_state.is_sealed && self.move_state.is_reverse_replicating() =>
+            {
+                self.move_state.phase = Returning
+            }
+            (Returning, MoveOp::HandBack { revision })
+                if (is_current(revision) || planted::is(Bug::WriteWhileReturning))
+                    && self.move_state.is_reverse_replicating() =>
+            {
+                (self.move_state.phase, self.move_state.verification, self.is_freeing) =
+                    (Following, None, true);
+            }
+            (Following, MoveOp::Unsealed) => {
+                (self.move_state.is_sealed, self.move_state.password) = (false, String::new())
+            }
+            (Following | Fencing | Leading | Returning, MoveOp::Verified { revision, failure }) => {
+                self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
+            }
+            (_, MoveOp::ClearVerification) => {
+                drop(self.move_state.verification.take_if(|verification| verification.failure.is_none()))
+            }
+            (Loading | Following | Leading, MoveOp::Finish) if self.move_state.partial_changes == 0 => {
+                let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
+                self.move_state =
+                    MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
+                self.store.tables[META].remove(COMPARISON_KEY);
+                self.is_freeing = true;
+                self.take_over(Phase::None, ctx.ticks);
+            }
+            (Phase::None, _) => return Err(Status::Stale),
+            (_, MoveOp::SetSampling { sample_interval }) => self.move_state.sample_interval = sample_interval,
+            (_, MoveOp::Compared(comparison)) => self.add_comparison(comparison),
+            _ => return Err(Status::Stale),
+        }
+        Ok(0)
+    }
+
+    /// Records a verification result, unless a failure is already recorded.
+    pub(super) fn record_verification(&mut self, verification: Verification) {
+        if self.move_state.verification.as_ref().is_none_or(|last| last.failure.is_none()) {
+            self.move_state.verification = Some(verification);
+        }
+    }
+
+    /// Enters `phase` as the primary and restarts every lease timer with its full TTL.
+    fn take_over(&mut self, phase: Phase, now: Nanos) {
+        self.move_state.phase = phase;
+        self.leader.proposed_compaction = 0;
+        if !planted::is(Bug::LeadOnOldTimers) {
+            self.timers.restart_all(now);
+        }
+    }
+
+    fn add_comparison(&mut self, comparison: Comparison) {
+        let mut total = self.comparison();
+        total.reads += comparison.reads;
+        total.skipped += comparison.skipped;
+        total.mismatches += comparison.mismatches;
+        total.differences.extend(comparison.differences);
+        total.differences.drain(..total.differences.len().saturating_sub(DIFFERENCES_MAX));
+        self.store.tables[META]
+            .put(COMPARISON_KEY, &rkyv::to_bytes::<Failure>(&total).expect("an archive in memory"));
+        self.move_state.version += 1;
+    }
+}

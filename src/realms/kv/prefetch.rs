@@ -1,0 +1,242 @@
+//! Determines which evicted leaves of `KEYS` a command or query needs, so that they can be loaded before it runs.
+
+use std::ops::Bound;
+
+use quorate_base::planted::{self, Bug};
+use quorate_state::table::{LeafPrefetcher, ScanRange};
+use quorate_state::{Command, PrefetchSet};
+
+use super::execution::PlanItem;
+use super::guarded_put::GuardedPut;
+use super::lease::attachment_key;
+use super::limits::count_records;
+use super::move_state::{MOVE, MoveOp};
+use super::ops::{
+    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query, TXN_STEPS_MAX, Write,
+    flag,
+};
+use super::permissions::LeaseChecks;
+use super::store::{KEYS, LEASE_KEYS};
+use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
+
+/// The maximum number of records prefetched for the ranges of one turn. It covers a transaction's compares and its steps.
+const RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
+
+struct Prefetcher<'a> {
+    kv: &'a Kv,
+    prefetcher: LeafPrefetcher<'a>,
+    /// The number of records that may still be prefetched for ranges.
+    budget: usize,
+    /// Whether only single keys have been requested so far.
+    is_exact: bool,
+}
+
+impl Prefetcher<'_> {
+    fn add_key(&mut self, key: &[u8]) {
+        self.prefetcher.add_key(key);
+    }
+
+    /// Takes up to `records` from the budget.
+    fn take_budget(&mut self, records: usize) -> usize {
+        let granted = records.min(self.budget);
+        (self.budget, self.is_exact) = (self.budget - granted, false);
+        granted
+    }
+
+    fn add_range(&mut self, (from, end): (&[u8], &[u8]), reverse: bool, records: usize) {
+        if end.is_empty() {
+            return self.add_key(from);
+        }
+        let (range, granted) = (
+            ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse },
+            self.take_budget(records),
+        );
+        self.budget += granted.saturating_sub(self.prefetcher.add_range(range, granted));
+        range.end.into_iter().chain([from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
+    }
+
+    /// Prefetches for a range read. `next` is the key at which a read in a transaction resumes.
+    fn add_read(&mut self, range: &ArchivedRange, next: Option<&[u8]>) {
+        if range.end.is_empty() {
+            return self.add_key(&range.key);
+        }
+        let (limit, by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
+        let reverse = by_key && range.flags.to_native() & flag::DESCEND != 0;
+        // The scan may visit more than `limit` records, because it skips keys that are deleted, filtered out or newer than its
+        // revision.
+        let skipped = count_records(&self.kv.store.deleted, (&range.key, &range.end)) as usize;
+        let is_limited = limit > 0 && by_key && !range.has_filters() && range.revision == 0;
+        let records = if is_limited { VISITS_PER_TURN.min(limit + 1 + skipped) } else { VISITS_PER_TURN };
+        self.add_range(remaining_range(&range.key, &range.end, reverse, next), reverse, records);
+    }
+
+    fn add_step(&mut self, step: &ArchivedStep, next: Option<&[u8]>) {
+        match step {
+            ArchivedStep::Put(put) => self.add_key(&put.key),
+            ArchivedStep::Delete(delete) => {
+                self.add_range(remaining_range(&delete.key, &delete.end, false, next), false, VISITS_PER_TURN)
+            }
+            ArchivedStep::Range(range) => self.add_read(range, next),
+            ArchivedStep::Node(_) => {}
+        }
+    }
+
+    /// Prefetches up to `max_keys` keys of a lease, starting at `from`.
+    fn add_lease_keys(&mut self, lease: u64, from: &[u8], max_keys: usize) {
+        let (start, first, kv) = (lease.to_be_bytes(), attachment_key(lease, from), self.kv);
+        let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&first));
+        for (key, _) in
+            entries.take_while(|(key, _)| key.starts_with(&start)).take(self.take_budget(max_keys))
+        {
+            self.add_key(&key.to_vec()[start.len()..]);
+        }
+    }
+
+    /// Prefetches the deleted keys among the next changes that compaction will free.
+    fn add_compacted_keys(&mut self, changes: usize) {
+        let kv = self.kv;
+        if kv.is_freeing {
+            let next = kv.store.changes(kv.store.freed_changes).take(self.take_budget(changes));
+            next.filter(|(_, change)| change.is_deletion).for_each(|(_, change)| self.add_key(change.key));
+        }
+    }
+
+    fn add_op(&mut self, user: u32, op: &ArchivedOp, next: Option<&[u8]>) {
+        // A denied operation reads nothing, so it must not make the log wait for the disk.
+        if self.prefetcher.is_full()
+            || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err()
+        {
+            return;
+        }
+        match op {
+            ArchivedOp::Put(put) => self.add_key(&put.key),
+            ArchivedOp::Delete(delete) => {
+                self.add_range(remaining_range(&delete.key, &delete.end, false, next), false, VISITS_PER_TURN)
+            }
+            ArchivedOp::Revoke { lease } => self.add_lease_keys(lease.to_native(), &[], DELETES_PER_TURN),
+            ArchivedOp::Grant(_) => {}
+            ArchivedOp::Compact { .. } => self.is_exact = false,
+            ArchivedOp::Txn(txn) => {
+                for node in txn.nodes.iter() {
+                    for compare in node.compares.iter() {
+                        self.add_range((&compare.key, &compare.end), false, VISITS_PER_TURN + TXN_STEPS_MAX);
+                    }
+                    let otherwise = node.otherwise.iter().filter(|_| !planted::is(Bug::WantThenOnly));
+                    node.then.iter().chain(otherwise).for_each(|step| self.add_step(step, None));
+                }
+            }
+        }
+    }
+
+    /// Prefetches for the next turn of a write. While an earlier write is suspended, this may request too few leaves for a later
+    /// write. That is safe, because each write is prefetched again just before it runs.
+    fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
+        let execution = self.kv.execution.as_ref();
+        let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
+        let (items, mut next) = execution.map_or((&[][..], None), |execution| execution.remaining());
+        match rest.next() {
+            Some(ArchivedOp::Txn(txn)) if !items.is_empty() => {
+                for item in items {
+                    if let PlanItem::Step { node, is_then, index } = *item
+                        && let Some(node) = txn.nodes.get(node)
+                        && let Some(step) = (if is_then { &node.then } else { &node.otherwise }).get(index)
+                    {
+                        self.add_step(step, next.take());
+                    }
+                }
+            }
+            Some(op) => self.add_op(user, op, next),
+            None => {}
+        }
+        rest.for_each(|op| self.add_op(user, op, None));
+    }
+}
+
+impl Kv {
+    /// The number of records that a range query may visit. It is lower for large records, because they must all fit in memory at
+    /// once.
+    pub(super) fn visit_budget(&self, range: &ArchivedRange) -> usize {
+        if range.end.is_empty() || range.sort != ArchivedSort::Key {
+            return VISITS_PER_TURN;
+        }
+        let (limit, reverse) =
+            (range.limit.to_native() as usize, range.flags.to_native() & flag::DESCEND != 0);
+        let records =
+            if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
+        let range =
+            ScanRange { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), reverse };
+        self.store.tables[KEYS]
+            .record_limit(range, records)
+            .map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
+    }
+
+    pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        // A permission check may look at the keys of a lease.
+        let mut prefetcher = Prefetcher {
+            kv: self,
+            prefetcher: self.store.tables[KEYS].prefetcher(prefetch),
+            budget: RECORDS_MAX,
+            is_exact: !self.auth.is_enabled(),
+        };
+        let (payload, user) = (command.payload, command.envelope.principal);
+        match command.envelope.kind {
+            ops::WRITE => {
+                Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops))
+            }
+            ops::UPDATE => {
+                GuardedPut::parse(payload).into_iter().for_each(|update| prefetcher.add_key(update.put.key))
+            }
+            ops::EXPIRE => payload.first_chunk().into_iter().for_each(|lease| {
+                prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN)
+            }),
+            ops::COMPACT_STEP => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
+            MOVE => {
+                match MoveOp::decode(payload).map(|(_, command)| command) {
+                    Some(MoveOp::Load { changes } | MoveOp::Follow { changes, .. }) => {
+                        follow::parse_changes(&changes)
+                            .iter()
+                            .flatten()
+                            .for_each(|change| prefetcher.add_key(change.record.key));
+                    }
+                    Some(MoveOp::Clear) => prefetcher.add_range((&[0], &[0]), false, DELETES_PER_TURN),
+                    _ => {}
+                }
+                return false;
+            }
+            _ => return prefetcher.is_exact,
+        }
+        prefetcher.add_compacted_keys(2); // Every write also frees some compacted history.
+        prefetcher.is_exact && !prefetcher.prefetcher.is_full()
+    }
+
+    /// Adds the leaves that a query needs to `prefetch`. Returns true if the query reads a single key.
+    pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
+        let mut prefetcher = Prefetcher {
+            kv: self,
+            prefetcher: self.store.tables[KEYS].prefetcher(prefetch),
+            budget: RECORDS_MAX,
+            is_exact: false,
+        };
+        match Query::open(ops::strip_view_prefix(query).unwrap_or(query)) {
+            Some(ArchivedQuery::Range(range)) => {
+                prefetcher.budget = self.visit_budget(range);
+                prefetcher.add_read(range, None);
+                return range.end.is_empty() && ops::strip_view_prefix(query).is_none();
+            }
+            Some(ArchivedQuery::Lease { lease, keys: true, from }) => {
+                prefetcher.add_lease_keys(lease.to_native(), from, VISITS_PER_TURN)
+            }
+            // A history query also reads `KEYS`, because the newest version of each key is stored there.
+            Some(ArchivedQuery::HistoryQuery(history)) if history.revision > 0 => {
+                let first = self.store.first_change_at(history.revision.to_native())
+                    + u64::from(history.sub_revision.to_native());
+                let changes = self.store.changes(first).take(VISITS_PER_TURN).map(|(_, change)| change.key);
+                changes
+                    .filter(|key| ops::in_range(key, &history.key, &history.end))
+                    .for_each(|key| prefetcher.add_key(key));
+            }
+            _ => {}
+        }
+        false
+    }
+}

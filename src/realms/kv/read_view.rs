@@ -1,0 +1,176 @@
+//! A copy-on-write view of the keys at one moment, for long reads. Any thread can read a view while writes continue. Creating a
+//! view is cheap, but later writes must copy the pages that they change.
+
+use std::fmt;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use quorate_state::table::ScanRange;
+
+use super::Kv;
+use super::auth::Auth;
+use super::lease::LeaseRecord;
+use super::ops::{RangeParams, Record, flag};
+use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store, Version};
+use crate::reply::Status;
+
+pub struct ReadView {
+    pub(super) store: Store,
+}
+
+impl fmt::Debug for ReadView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a picture of revision {}", self.store.revision)
+    }
+}
+
+impl Kv {
+    pub fn read_view(&self) -> Arc<ReadView> {
+        Arc::new(ReadView { store: self.store.view() })
+    }
+}
+
+impl ReadView {
+    pub fn revision(&self) -> u64 {
+        self.store.revision
+    }
+
+    pub fn compacted(&self) -> u64 {
+        self.store.compacted
+    }
+
+    /// How many keys one slice of a scan should visit, up to `max`. Each may have to be read from disk.
+    pub fn visit_budget(&self, max: usize) -> usize {
+        self.store.tables[KEYS].visit_limit(max)
+    }
+
+    /// Runs one slice of a long read. The leaves that it reads from the disk are freed when it ends.
+    pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
+        if self.store.tables[KEYS].evicted_count() > 0 { read(&self.store.view()) } else { read(&self.store) }
+    }
+
+    /// The id and TTL in seconds of every lease, ordered by id.
+    pub fn leases(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.store.tables[LEASES].ascend(Bound::Unbounded).filter_map(|(key, record)| {
+            let lease = u64::from_be_bytes(key.to_vec().try_into().ok()?);
+            Some((lease, LeaseRecord::decode(record)?.ttl_s))
+        })
+    }
+
+    pub fn lease_count(&self) -> u64 {
+        self.store.tables[LEASES].len()
+    }
+
+    pub fn has_lease(&self, lease: u64) -> bool {
+        self.store.tables[LEASES].contains(&lease.to_be_bytes())
+    }
+
+    /// The TTL that a lease was granted, in seconds.
+    pub fn ttl_s(&self, lease: u64) -> Option<u64> {
+        Some(LeaseRecord::decode(self.store.tables[LEASES].get(&lease.to_be_bytes())?)?.ttl_s)
+    }
+
+    /// The lowest lease above `after` to which a key is attached. During a move, that lease may be missing.
+    pub fn next_attached_lease(&self, after: u64) -> Option<u64> {
+        let from = after.checked_add(1)?.to_be_bytes();
+        let (key, _) = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&from[..])).next()?;
+        key.to_vec().first_chunk().map(|lease| u64::from_be_bytes(*lease))
+    }
+
+    /// The keys attached to a lease.
+    pub fn lease_keys(&self, lease: u64) -> impl Iterator<Item = Vec<u8>> {
+        let start = lease.to_be_bytes();
+        let keys =
+            self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start[..])).map(|(key, _)| key.to_vec());
+        keys.take_while(move |key| key.starts_with(&start)).map(|key| key[size_of::<u64>()..].to_vec())
+    }
+
+    /// The current version of a key.
+    pub fn record<'a>(&'a self, key: &'a [u8]) -> Option<Record<'a>> {
+        self.store.get_at(key, self.store.revision).map(|version| version.record(key))
+    }
+
+    /// Calls `visitor` for the readable versions of a key, newest first, until it returns false. The arguments are the change
+    /// number, the revision and the record (`None` for a deletion). With `before_change`, starts at the version that this change
+    /// superseded.
+    pub fn for_each_version(
+        &self,
+        key: &[u8],
+        before_change: Option<u64>,
+        mut visitor: impl FnMut(u64, u64, Option<Record<'_>>) -> bool,
+    ) {
+        let Store { revision, compacted, .. } = self.store;
+        self.store.for_each_version(key, before_change, |change, version| {
+            if version.mod_revision() > revision {
+                return true; // Skip the version of an unfinished command.
+            }
+            let should_continue =
+                visitor(change, version.mod_revision(), version.is_live().then(|| version.record(key)));
+            should_continue && version.mod_revision() > compacted
+        });
+    }
+
+    /// Users and roles.
+    pub fn auth(&self) -> Option<Auth> {
+        Auth::rebuild(&self.store.tables[META])
+    }
+
+    /// Checks that a revision is readable, and resolves 0 to the current one.
+    pub fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
+        match revision {
+            0 => Ok(self.store.revision),
+            r if r > self.store.revision => Err(Status::FutureRevision),
+            r if r < self.store.compacted => Err(Status::Compacted),
+            r => Ok(r),
+        }
+    }
+
+    /// Counts the keys of a range at a revision, usually without a scan. Also returns a continuation key like `scan`.
+    pub fn count(
+        &self,
+        range: (&[u8], &[u8]),
+        params: &RangeParams,
+        visits: &mut usize,
+    ) -> (u64, Option<Vec<u8>>) {
+        let (reverse, mut total, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
+        loop {
+            let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
+            let (count, next) = self.with_store(|store| store.count(rest, reverse, params.revision, visits));
+            (total, from) = (total + count, next);
+            if from.is_none() || *visits == 0 {
+                return (total, from);
+            }
+        }
+    }
+
+    /// Scans a range at the revision and in the direction of `params`, until `visitor` returns false. `visitor` gets every key, and
+    /// whether it passes the filters. If `visits` runs out, returns the next start key, or the next end key in a descending scan.
+    pub fn scan(
+        &self,
+        (key, end): (&[u8], &[u8]),
+        params: &RangeParams,
+        visits: &mut usize,
+        mut visitor: impl FnMut(&Record<'_>, bool) -> bool,
+    ) -> Option<Vec<u8>> {
+        let visit = |key: &[u8], version: Version<'_>| {
+            let passes = params.matches_filters(version.mod_revision(), version.create_revision());
+            visitor(&version.record(key), passes)
+        };
+        let reverse = params.flags & flag::DESCEND != 0;
+        self.with_store(|store| {
+            let keys = &store.tables[KEYS];
+            let mut reserved = 0;
+            if keys.evicted_count() > 0 && !end.is_empty() {
+                let range = ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
+                reserved = keys
+                    .record_limit(range, keys.visit_limit(*visits))
+                    .map_or(0, |max| visits.saturating_sub(max));
+                *visits -= reserved;
+                keys.cache_range(range, keys.visit_limit(*visits));
+            }
+            let next = store.scan_directed((key, end), reverse, params.revision, visits, visit);
+            *visits += reserved;
+            next
+        })
+    }
+}

@@ -1,0 +1,127 @@
+//! Rejects writes before they are logged. The command is replaced by a rejection entry, which has the same envelope, marked as
+//! rejected, but not the payload. This keeps sequence numbers consecutive and makes all replicas reject the same commands. A door
+//! only has to translate the error.
+//!
+//! An edge rejects a command that is too large for a batch. The leader rejects commands that add data unless a majority of the
+//! nodes has disk space for a larger state.
+
+use quorate_state::{Command, Envelope, RealmId};
+
+use super::{Status, catalog, kv, register, tree, v2};
+
+/// The payload of the rejection entry for an oversized command. The entry for a full disk has an empty payload.
+const TOO_LARGE: &[u8] = &[1];
+
+/// The error that a rejection entry reports to the client.
+pub fn status(rejection: &Command<'_>) -> Status {
+    if rejection.payload == TOO_LARGE { Status::TooLarge } else { Status::DiskFull }
+}
+
+/// Appends the rejection entry for a command that is too large for a batch.
+#[cold]
+pub fn write_too_large(envelope: Envelope, out: &mut Vec<u8>) {
+    Envelope { rejected_replies: 1, ..envelope }.write(TOO_LARGE, out);
+}
+
+/// The number of error replies that rejecting this command must produce, or 0 if the command adds no data and is never rejected.
+fn rejection_count(command: &Command<'_>) -> u32 {
+    let kind = command.envelope.kind;
+    match RealmId::from_byte(command.envelope.realm) {
+        Some(RealmId::Kv) if kind == kv::move_state::MOVE => {
+            u32::from(kv::move_state::MoveOp::adds_data(command.payload))
+        }
+        Some(RealmId::Kv) if kind == kv::ops::AUTH => u32::from(kv::ops::AuthOp::adds_data(command.payload)),
+        Some(RealmId::Kv) => kv::ops::no_space_reply_count(kind, command.payload),
+        Some(RealmId::Tree) => u32::from(tree::ops::adds_data(kind, command.payload)),
+        Some(RealmId::Catalog) => catalog::ops::no_space_reply_count(kind, command.payload),
+        Some(RealmId::V2) => u32::from(v2::ops::adds_data(kind, command.payload)),
+        Some(RealmId::Register) => u32::from(register::adds_data(kind)),
+        _ => 0,
+    }
+}
+
+/// Replaces each command that adds data with a rejection entry encoded for feature level `level`. Returns `None` if no command
+/// adds data.
+pub fn reject_growing_commands(commands: &[u8], level: u16) -> Option<Vec<u8>> {
+    if Command::decode_all(commands).all(|command| rejection_count(&command) == 0) {
+        return None;
+    }
+    let mut out = Vec::with_capacity(commands.len());
+    let (mut rest, mut offset) = (commands, 0);
+    while let Some(command) = Command::decode(&mut rest) {
+        let end = commands.len() - rest.len();
+        match rejection_count(&command) {
+            0 => out.extend_from_slice(&commands[offset..end]),
+            rejected => {
+                let rejection = Envelope { rejected_replies: rejected, ..command.envelope };
+                Command::encode(rejection, level, &mut out, |_| {}).expect("the payload is empty");
+            }
+        }
+        offset = end;
+    }
+    Some(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::ops::{Delete, Grant, Node, Op, Put, Step, Txn, WRITE, Write};
+    use crate::machine::{ApplyResult, Machine};
+    use crate::reply::Reply;
+    use crate::{ApplyContext, Effects};
+
+    fn put(key: &[u8]) -> Op {
+        Op::Put(Put { key: key.to_vec(), value: vec![1; 40], ..Put::default() })
+    }
+
+    fn write(ops: Vec<Op>, sequence: u64) -> Vec<u8> {
+        let mut out = Vec::new();
+        let origin = quorate_base::Origin(1);
+        let envelope =
+            Envelope { realm: RealmId::Kv as u8, kind: WRITE, origin, sequence, ..Envelope::default() };
+        envelope.write(&Write { ops }.encode(), &mut out);
+        out
+    }
+
+    #[test]
+    fn commands_that_add_data_are_recognized() {
+        let delete = || Op::Delete(Delete { key: b"a".into(), ..Delete::default() });
+        let txn = |step| Op::Txn(Txn { nodes: vec![Node { otherwise: vec![step], ..Node::default() }] });
+        let Op::Put(inner) = put(b"a") else { unreachable!() };
+        let Op::Delete(deletion) = delete() else { unreachable!() };
+        for (ops, count) in [
+            (vec![put(b"a")], 1),
+            (vec![delete(), put(b"a")], 2),
+            (vec![Op::Grant(Grant::default())], 1),
+            (vec![txn(Step::Put(inner))], 1),
+            (vec![txn(Step::Delete(deletion))], 0),
+            (vec![delete(), Op::Compact { revision: 1 }, Op::Revoke { lease: 1 }], 0),
+        ] {
+            let commands = write(ops, 1);
+            let actual = reject_growing_commands(&commands, 0).map_or(0, |rewritten| {
+                Command::decode_all(&rewritten).next().unwrap().envelope.rejected_replies
+            });
+            assert_eq!(actual, count);
+        }
+    }
+
+    /// A rejection entry advances only the origin's sequence number, and produces one reply per operation.
+    #[test]
+    fn command_after_a_rejection_is_executed() {
+        let mut machine = Machine::new();
+        let mut run = |commands: &[u8]| {
+            let mut effects = Effects::default();
+            let command = Command::decode_all(commands).next().unwrap();
+            let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
+            assert_eq!(result, ApplyResult::Done);
+            let (mut rest, mut statuses) = (&effects.reply[..], Vec::new());
+            while let Some(reply) = Reply::decode(&mut rest) {
+                statuses.push(reply.status);
+            }
+            (statuses, machine.kv().revision())
+        };
+        let rejected = reject_growing_commands(&write(vec![put(b"a"), put(b"b")], 1), 0).unwrap();
+        assert_eq!(run(&rejected), (vec![Status::DiskFull; 2], 1));
+        assert_eq!(run(&write(vec![put(b"a")], 2)), (vec![Status::Ok], 2));
+    }
+}

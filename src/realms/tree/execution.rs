@@ -1,0 +1,117 @@
+//! Commands that take more than one turn. Queries wait until such a command has finished, so they never see its partial result.
+
+use std::collections::BTreeSet;
+
+use quorate_base::planted::{self, Bug};
+use quorate_state::Command;
+
+use super::apply::RequestContext;
+use super::changes::Change as Event;
+use super::jute::Reader;
+use super::keeper::SubtreeDeletion;
+use super::multi::MultiState;
+use super::ops::{Change, op};
+use super::{Tree, paths, quota};
+use crate::{ApplyContext, Effects};
+
+/// A command in progress.
+#[derive(Default)]
+pub struct Execution {
+    /// The offsets at which the command's reply and changes begin.
+    pub reply_offset: usize,
+    pub changes_offset: usize,
+    /// The command has taken a zxid.
+    pub has_zxid: bool,
+    pub task: Task,
+}
+
+/// The remaining work of a command.
+#[derive(Default)]
+pub enum Task {
+    /// Only the final steps remain: counting quota usage and removing unused ACLs.
+    #[default]
+    Cleanup,
+    /// Deleting the ephemeral znodes of an ended session.
+    EndSession {
+        session: u64,
+        ephemerals: BTreeSet<Vec<u8>>,
+    },
+    Multi(MultiState),
+    DeleteSubtree(SubtreeDeletion),
+}
+
+impl Tree {
+    /// Works on the task for one turn. Returns true when it has finished.
+    pub(super) fn run_task(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        task: &mut Task,
+        effects: &mut Effects,
+    ) -> bool {
+        let is_done = match task {
+            Task::Cleanup => true,
+            Task::EndSession { session, ephemerals } => self.delete_ephemerals(*session, ephemerals, effects),
+            Task::Multi(multi) => {
+                let (request, record) =
+                    RequestContext::parse(ctx, command, self.zxid).expect("it was parsed when it began");
+                self.multi_step(&request, record, multi, effects)
+            }
+            Task::DeleteSubtree(deletion) => {
+                let parsed = RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
+                    Some((request, Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??))
+                });
+                let (request, change) = parsed.expect("it was parsed when it began");
+                self.apply_single(&request, op::REMOVE_RECURSIVE, &change, deletion, effects)
+            }
+        };
+        if is_done {
+            *task = Task::Cleanup;
+        }
+        is_done && quota::count_step(&mut self.store) && self.store.remove_unused_acls()
+    }
+
+    /// Ends a session. `run_task` deletes its ephemeral znodes as part of the same command.
+    pub(super) fn end_session(&mut self, session: u64) {
+        if self.sessions.close(&mut self.store.tables[super::table::SESSIONS], session)
+            && !planted::is(Bug::KeepEphemerals)
+        {
+            self.task = Task::EndSession { session, ephemerals: self.store.take_ephemerals(session) };
+        }
+    }
+
+    fn delete_ephemerals(
+        &mut self,
+        session: u64,
+        ephemerals: &mut BTreeSet<Vec<u8>>,
+        effects: &mut Effects,
+    ) -> bool {
+        while let Some(first) = ephemerals.first() {
+            if self.store.is_budget_exhausted() {
+                return false;
+            }
+            // Update the parent once for each run of siblings.
+            let parent_path = paths::split(first).0.to_vec();
+            let mut parent = self.node_meta(&parent_path).expect("a node has a parent");
+            parent.pzxid = parent.pzxid.max(self.zxid);
+            while !self.store.is_budget_exhausted()
+                && let Some(path) = ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
+            {
+                let node = self.store.node(path).expect("ephemerals are listed while they live");
+                let (acl, data_len) = (node.acl(), node.data().map_or(0, <[u8]>::len));
+                let parent_acl = self.store.acl(parent.acl);
+                Event::Deleted { path, acl: self.store.acl(acl), parent_acl }
+                    .write(&mut self.scratch.acl_offsets, &mut effects.changes);
+                self.store.remove_ephemeral(path, acl);
+                parent.children -= 1;
+                if !planted::is(Bug::KeepQuotaUsage) {
+                    quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
+                }
+                ephemerals.pop_first();
+            }
+            self.store.put_meta(&parent_path, &parent);
+        }
+        Event::SessionEnded { session }.write(&mut self.scratch.acl_offsets, &mut effects.changes);
+        true
+    }
+}

@@ -1,0 +1,127 @@
+//! Prefetches the znodes that upcoming commands and queries will look up: into the CPU cache, or from disk if their leaves are
+//! evicted. Nearly every request record starts with its path.
+
+use quorate_state::table::{LeafPrefetcher, ScanRange};
+use quorate_state::{Command, PrefetchSet};
+
+use super::acl::AuthIds;
+use super::execution::{Execution, Task};
+use super::jute::Reader;
+use super::ops::{MultiOps, kind, op};
+use super::read::internal_op;
+use super::store::{PATH_MAX, table, with_key};
+use super::{Tree, paths, precheck};
+
+/// The maximum number of znodes prefetched for a child listing, a multi, or the end of a session.
+const PREFETCH_NODES_MAX: usize = 1000;
+
+impl Tree {
+    /// Prefetches the znode of each payload. `extract_record` returns a payload's request record.
+    pub(super) fn prefetch_keys<'a>(
+        &mut self,
+        payloads: &[&'a [u8]],
+        extract_record: impl Fn(&'a [u8]) -> Option<&'a [u8]>,
+    ) {
+        let nodes = &mut self.store.tables[table::NODES];
+        if !nodes.should_prefetch() {
+            return;
+        }
+        let keys = &mut self.scratch.prefetch_keys;
+        keys.resize_with(payloads.len(), Vec::new);
+        for (bytes, key) in payloads.iter().zip(keys.iter_mut()) {
+            let path = extract_record(bytes).and_then(first_path).unwrap_or_default();
+            key.clear();
+            key.resize(path.len().max(1), 0);
+            paths::fill_key(path, key);
+        }
+        nodes.prefetch_paths(keys);
+    }
+
+    pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) {
+        let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
+        let mut prefetch_with_parent = |path: &[u8]| {
+            [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher))
+        };
+        let (payload, record) = (command.payload, Tree::command_record(command.payload).unwrap_or_default());
+        let session = match command.envelope.kind {
+            kind::CLOSE_SESSION => command.envelope.session,
+            kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
+            kind::REAP => return prefetch_with_parent(payload),
+            kind if i32::from(kind) == op::MULTI => {
+                // For a later multi in the log this offset is wrong, which only weakens the look-ahead.
+                let done = if let Some(Execution { task: Task::Multi(multi), .. }) = &self.execution {
+                    multi.offset
+                } else {
+                    0
+                };
+                return MultiOps::new(record.get(done..).unwrap_or_default())
+                    .take(PREFETCH_NODES_MAX)
+                    .filter_map(|part| part.ok()?.path())
+                    .for_each(prefetch_with_parent);
+            }
+            _ => return first_path(record).into_iter().for_each(prefetch_with_parent),
+        };
+        self.store.ephemerals_of(session, b"").take(PREFETCH_NODES_MAX).for_each(prefetch_with_parent);
+    }
+
+    pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) {
+        let prefetcher = &mut self.store.tables[table::NODES].prefetcher(prefetch);
+        let Some((_, rest)) = query.get(8..).and_then(AuthIds::take) else { return };
+        let (opcode, record) = (Reader::new(rest).i32(), rest.get(4..).unwrap_or_default());
+        if matches!(opcode, Ok(internal_op::PRECHECK))
+            && let Ok((_, opcode, record)) = precheck::decode_record(record)
+        {
+            let prefetch_with_parent = |path: &[u8]| {
+                [path, paths::split(path).0].into_iter().for_each(|path| prefetch_node(path, prefetcher))
+            };
+            return match opcode {
+                op::MULTI => MultiOps::new(record)
+                    .take(PREFETCH_NODES_MAX)
+                    .filter_map(|part| part.ok()?.path())
+                    .for_each(prefetch_with_parent),
+                _ => first_path(record).into_iter().for_each(prefetch_with_parent),
+            };
+        }
+        if matches!(opcode, Ok(op::MULTI_READ | internal_op::KEEPER_MULTI_READ)) {
+            return MultiOps::new(record)
+                .take(PREFETCH_NODES_MAX)
+                .filter_map(|part| part.ok()?.path())
+                .for_each(|path| prefetch_node(path, prefetcher));
+        }
+        let Some(path) = first_path(record) else { return };
+        prefetch_node(path, prefetcher);
+        if matches!(opcode, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA))
+        {
+            let [from, end] =
+                [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
+            // Prefetch only the start of the listing. A long listing continues on a read view.
+            let nodes = &self.store.tables[table::NODES];
+            prefetcher.add_range(
+                ScanRange { from: &from, end: Some(&end), reverse: false },
+                2 * nodes.visit_limit(PREFETCH_NODES_MAX),
+            );
+        }
+    }
+
+    /// Extracts the jute request record from a client command's payload.
+    pub(super) fn command_record(payload: &[u8]) -> Option<&[u8]> {
+        AuthIds::take(payload).map(|(_, record)| record)
+    }
+
+    /// Extracts the jute request record from a query.
+    pub(super) fn query_record(query: &[u8]) -> Option<&[u8]> {
+        AuthIds::take(query.get(8..)?)?.1.get(4..)
+    }
+}
+
+fn prefetch_node(path: &[u8], prefetcher: &mut LeafPrefetcher<'_>) {
+    if path.first().is_none_or(|&first| first == b'/') {
+        with_key(path, |key| prefetcher.add_key(key));
+    }
+}
+
+fn first_path(record: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = record.split_first_chunk::<4>()?;
+    let path = rest.get(..usize::try_from(i32::from_be_bytes(*length)).ok()?)?;
+    (path.first() == Some(&b'/') && path.len() <= PATH_MAX).then_some(path)
+}

@@ -1,0 +1,92 @@
+//! A copy-on-write view of the tree for reads that take more than one turn. Any thread can read it while writes continue. It is
+//! cheap to create, but later writes must copy the pages that they touch.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::Tree;
+use super::acl::AuthIds;
+use super::jute::Reader;
+use super::node::Node;
+use super::ops::op;
+use super::read::internal_op;
+use super::session::{self, Session};
+use super::store::table;
+use crate::{Progress, QueryBudget};
+
+pub struct ReadView {
+    tree: Tree,
+    /// The maximum number of records that one turn visits.
+    visits_per_turn: usize,
+}
+
+impl fmt::Debug for ReadView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a picture of zxid {}", self.tree.zxid)
+    }
+}
+
+impl Tree {
+    /// Returns a view on which to run this query, or `None` if the operation cannot run on a view.
+    pub fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
+        let (_, rest) = AuthIds::take(query.get(8..)?)?;
+        match Reader::new(rest).i32().ok()? {
+            op::GET_CHILDREN
+            | op::GET_CHILDREN2
+            | op::GET_ALL_CHILDREN_NUMBER
+            | op::MULTI_READ
+            | op::FILTERED_LIST
+            | op::LIST_WITH_DATA
+            | op::LIST_RECURSIVE
+            | internal_op::KEEPER_MULTI_READ => Some(Arc::new(ReadView {
+                tree: Tree::from_store(self.store.view(), self.zxid),
+                visits_per_turn,
+            })),
+            _ => None,
+        }
+    }
+}
+
+impl Tree {
+    /// Returns a view for the admin pages, which ignore ACLs.
+    pub fn admin_view(&self) -> ReadView {
+        ReadView { tree: Tree::from_store(self.store.view(), self.zxid), visits_per_turn: 0 }
+    }
+}
+
+impl ReadView {
+    /// A znode and its ACL.
+    pub fn node(&self, path: &[u8]) -> Option<(Node<'_>, &[u8])> {
+        let node = self.tree.store.node(path)?;
+        Some((node, self.tree.store.acl(node.acl())))
+    }
+
+    /// Visits a znode's children after the name `after`, in order, until `visitor` returns false.
+    pub fn children(&self, path: &[u8], after: &[u8], visitor: impl FnMut(&[u8], Node<'_>) -> bool) {
+        self.tree.store.children_after(path, after, visitor);
+    }
+
+    pub fn session(&self, id: u64) -> Option<Session> {
+        Session::decode(self.tree.store.tables[table::SESSIONS].get(&id.to_be_bytes())?)
+    }
+
+    /// The number of sessions, and their ids in order.
+    pub fn sessions(&self) -> (u64, impl Iterator<Item = u64>) {
+        let sessions = &self.tree.store.tables[table::SESSIONS];
+        (sessions.len(), session::ids(sessions))
+    }
+
+    pub fn zxid(&self) -> u64 {
+        self.tree.zxid
+    }
+
+    /// Executes one turn of a query. See `Realm::read_step`.
+    pub fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+        budget.visits = self.visits_per_turn;
+        match self.tree.store.tables[table::NODES].evicted_count() {
+            0 => self.tree.execute_query(query, budget, out),
+            // Use a temporary view, so that the leaves that this turn reads from disk are freed afterwards.
+            _ => Tree::from_store(self.tree.store.view(), self.tree.zxid).execute_query(query, budget, out),
+        }
+    }
+}

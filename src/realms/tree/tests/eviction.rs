@@ -1,0 +1,52 @@
+//! Requests for large znodes that are on disk only.
+
+use super::world::{World, create_record, digest, versioned_record};
+use crate::Realm;
+use crate::disk_tests::Stream;
+use crate::tree::jute::Write;
+use crate::tree::ops::{kind, op};
+use crate::tree::{NODES, acl};
+
+fn paths() -> impl Iterator<Item = String> {
+    (0..20).map(|n| format!("/t/{n}"))
+}
+
+/// The request must have the same result for evicted and for resident znodes. The world checks how much each turn reads.
+fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
+    let results = [true, false].map(|should_evict| {
+        let mut world = World::new();
+        world.create("/t", 0).unwrap();
+        world.create("/zookeeper/quota/t", 0).unwrap();
+        for path in paths() {
+            world.apply_request(op::CREATE, &create_record(&path, &vec![0; 1_000_000], acl::OPEN, 1));
+        }
+        world.disk = should_evict.then(|| Stream::evict(&mut world.tree.tables_mut()[NODES]));
+        let result = request(&mut world);
+        assert!(world.tree.tables()[NODES].cached_pages() < 10);
+        (result, digest(&mut world.tree), world.events)
+    });
+    assert!(results[0] == results[1]);
+}
+
+#[test]
+fn a_turn_of_a_write_reads_few_large_znodes() {
+    compare_with_resident(|world| {
+        world.multi(&Vec::from_iter(paths().map(|path| (op::CHECK, versioned_record(&path, 0)))))
+    });
+    compare_with_resident(|world| world.multi(&[(op::REMOVE_RECURSIVE, versioned_record("/t", -1))]));
+    compare_with_resident(|world| world.apply_command(kind::CLOSE_SESSION, &[]));
+    compare_with_resident(|world| world.create("/zookeeper/quota/t/zookeeper_stats", 0));
+}
+
+#[test]
+fn restoring_watches_keeps_few_large_znodes() {
+    let mut record = Vec::new();
+    record.put_i64(10);
+    for _ in 0..3 {
+        record.put_i32(23);
+        paths()
+            .chain(["", "x", "/none"].map(String::from))
+            .for_each(|path| record.put_bytes(path.as_bytes()));
+    }
+    compare_with_resident(|world| world.query(op::SET_WATCHES, &record));
+}

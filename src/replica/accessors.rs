@@ -1,0 +1,222 @@
+//! Read access to a replica for other modules.
+
+use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
+use quorate_journal::Batch;
+
+use crate::core::{Replica, State};
+use crate::log::Log;
+use crate::peer::Peer;
+
+impl Replica {
+    #[cfg(test)]
+    pub fn options(&self) -> crate::Options {
+        self.options.clone()
+    }
+
+    /// Whether the state must come from a peer.
+    pub fn is_stateless(&self) -> bool {
+        self.snapshots.is_stateless()
+    }
+
+    /// Whether the state is being loaded from this disk.
+    pub fn is_loading_state(&self) -> bool {
+        self.snapshots.is_loading()
+    }
+
+    pub fn node_id(&self) -> NodeId {
+        self.options.node_id
+    }
+
+    pub fn cluster(&self) -> quorate_base::ClusterId {
+        self.options.cluster
+    }
+
+    pub fn promised(&self) -> Epoch {
+        self.promise.epoch()
+    }
+
+    pub fn commit(&self) -> Index {
+        self.commit
+    }
+
+    pub fn durable(&self) -> Index {
+        self.disk.durable()
+    }
+
+    pub fn last_index(&self) -> Index {
+        self.log.last_index()
+    }
+
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    pub fn config(&self) -> &Membership {
+        self.log.config()
+    }
+
+    pub fn is_leader(&self) -> bool {
+        matches!(self.state, State::Leader(_))
+    }
+
+    /// Whether a follower needs a snapshot that does not exist yet.
+    pub fn is_snapshot_requested(&self) -> bool {
+        self.snapshots.is_requested()
+    }
+
+    /// The epoch that this node leads. `None` until the epoch's first batch is committed.
+    pub fn leader_epoch(&self) -> Option<Epoch> {
+        match &self.state {
+            State::Leader(state) if self.commit >= state.start_index => Some(self.promise.epoch()),
+            _ => None,
+        }
+    }
+
+    /// Describes the state of this node, or of its record of `peer_id`, for debugging.
+    pub fn describe(&self, peer_id: Option<NodeId>) -> String {
+        match peer_id {
+            Some(id) => format!("tracks it as {:?}", self.peer(id)),
+            None => format!(
+                "{:?}, install {:?}, {:?}, leader {:?}, {:?}, refused {:?}, links {:?}",
+                self.disk,
+                self.install,
+                self.promise,
+                self.leader(),
+                self.follower,
+                self.incarnations.rejected(),
+                self.peers.iter().filter(|peer| peer.connected).map(|peer| peer.id.0).collect::<Vec<_>>()
+            ),
+        }
+    }
+
+    /// The highest commit index known to this node. It may be beyond the local log.
+    pub fn leader_commit(&self) -> Index {
+        self.follower.leader_commit().max(self.commit)
+    }
+
+    /// The newest feature level that this build knows.
+    pub fn max_level(&self) -> u16 {
+        self.options.max_level
+    }
+
+    pub fn boot(&self) -> BootCount {
+        self.superblock.boot()
+    }
+
+    pub fn incarnation(&self) -> Incarnation {
+        self.superblock.incarnation()
+    }
+
+    pub fn peers_up(&self) -> usize {
+        self.peers.iter().filter(|peer| peer.connected).count()
+    }
+
+    /// On the leader: whether this member has all but the last few batches, and the entry of the newest
+    /// configuration.
+    pub fn is_caught_up(&self, id: NodeId) -> bool {
+        let match_index = self.config().member(id).map_or(Index(0), |member| self.match_index(member));
+        match_index >= self.log.config_index() && match_index.0 + 64 > self.log.last_index().0
+    }
+
+    /// Whether this node was a member and has been removed.
+    pub fn is_removed(&self) -> bool {
+        self.admission.is_removed()
+    }
+
+    /// Whether this node is in contact with a quorum, so that it may acknowledge client heartbeats.
+    pub fn is_serving(&self, now: Nanos) -> bool {
+        match &self.state {
+            State::Leader(_) => self.leader_epoch().is_some(),
+            State::Follower { leader: Some(_) } => self.is_leader_alive(now),
+            _ => false,
+        }
+    }
+
+    /// The time of the last message from another leader.
+    pub fn last_contact(&self) -> Nanos {
+        self.follower.last_contact()
+    }
+
+    pub fn leader(&self) -> Option<NodeId> {
+        match &self.state {
+            State::Leader(_) => Some(self.options.node_id),
+            State::Follower { leader } => *leader,
+            _ => None,
+        }
+    }
+
+    /// The batch, if it is cached.
+    pub fn batch(&self, index: Index) -> Option<&Batch> {
+        self.log.batch(index)
+    }
+
+    // For the simulator's oracles only.
+
+    /// Whether the log has no spare segment.
+    pub fn is_log_full(&self) -> bool {
+        self.space.is_full()
+    }
+
+    /// The base in the superblock.
+    pub fn durable_base(&self) -> Index {
+        self.disk.base()
+    }
+
+    pub fn vote(&self) -> Option<MemberId> {
+        self.promise.vote()
+    }
+
+    /// Whether this node is collecting pre-votes or votes.
+    pub fn is_campaigning(&self) -> bool {
+        matches!(self.state, State::PreCandidate(_) | State::Candidate(_))
+    }
+
+    /// The epoch in which this node is a candidate.
+    pub fn candidate_epoch(&self) -> Option<Epoch> {
+        match &self.state {
+            State::Candidate(ballot) if !ballot.resolve_only => Some(ballot.epoch),
+            _ => None,
+        }
+    }
+
+    /// The match index of each peer. Empty unless this node leads.
+    pub fn match_indexes(&self) -> impl Iterator<Item = (MemberId, Index)> {
+        let peers = self.peers.iter().filter(|_| self.is_leader());
+        peers.filter_map(|peer| {
+            Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index))
+        })
+    }
+
+    /// Whether a fetched snapshot is replacing the log.
+    pub fn is_replacing_log(&self) -> bool {
+        self.is_resetting_log()
+    }
+
+    /// Whether this incarnation's messages are rejected because its disk was rolled back.
+    pub fn rejects_messages_from(&self, node: MemberId) -> bool {
+        self.is_rejected(node)
+    }
+
+    /// Whether a leadership transfer has sent `TimeoutNow` and is still pending.
+    pub fn has_sent_timeout_now(&self) -> bool {
+        matches!(&self.state, State::Leader(state) if state.transferee.is_some_and(|(transferee, _)| transferee == NodeId(0)))
+    }
+
+    /// The best target for a leadership transfer. Prefers voters with free disk space, then the highest match index.
+    pub fn best_transferee(&self) -> Option<NodeId> {
+        self.pick_transferee(|_| true)
+    }
+
+    /// Like `best_transferee`, but only among voters that have reported capacity for `bytes` of state in this epoch.
+    pub fn transferee_with_capacity(&self, bytes: u64) -> Option<NodeId> {
+        self.pick_transferee(|peer| peer.match_index.0 > 0 && peer.capacity >= bytes.max(1))
+    }
+
+    fn pick_transferee(&self, is_suitable: impl Fn(&Peer) -> bool) -> Option<NodeId> {
+        let voters = self.config().voters().filter_map(|member| self.peer_of(member));
+        voters
+            .filter(|peer| peer.can_lead() && is_suitable(peer))
+            .max_by_key(|peer| (peer.capacity > 0, peer.match_index, peer.id))
+            .map(|peer| peer.id)
+    }
+}

@@ -1,0 +1,382 @@
+//! Tests of admission. A node rejects removed members, unknown incarnations and implausible epochs. It accepts the members of a
+//! newer configuration, even if it missed the change.
+
+use quorate_base::{Member, MemberChange, Membership, Role};
+
+use super::*;
+
+impl Cluster {
+    fn deliver(&mut self, to: NodeId, from: MemberId, msg: Msg) {
+        let now = self.now;
+        self.node(to).on_message(now, from, msg);
+        self.run_until_idle();
+    }
+
+    /// Closes and reopens all connections, as after a long partition.
+    fn reconnect_all(&mut self) {
+        let ids: Vec<NodeId> = self.nodes.iter().map(Replica::node_id).collect();
+        for &a in &ids {
+            for &b in ids.iter().filter(|&&b| b != a) {
+                let now = self.now;
+                self.node(a).on_link_down(now, b, false);
+                self.node(a).on_link_up(now, b);
+            }
+        }
+    }
+
+    fn change_config(&mut self, update: impl Fn(&Membership) -> Membership) {
+        let (leader, now) = (self.leader(), self.now);
+        let next = update(self.node(leader).config());
+        self.node(leader).propose_config(now, 0, &next).unwrap();
+        self.run(3_000);
+    }
+}
+
+/// All messages that can raise a node's epoch.
+fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
+    let last_entry = LastEntry { epoch, index: Index(1 << 40) };
+    let (read_round, lease_ms, capacity) = (1, 0, 0);
+    vec![
+        Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: true, lost_index: None }),
+        Msg::Vote(Vote { epoch, last_entry, resolve_only: true, transfer: true, lost_index: None }),
+        Msg::VoteResponse { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
+        Msg::Append(Append { epoch, read_round, needs_response: true, ..Append::default() }),
+        Msg::AppendResponse {
+            epoch,
+            read_round,
+            received: Index(1),
+            durable: Index(1),
+            snapshot: Index(0),
+            lease_ms,
+            capacity,
+        },
+        Msg::AppendRejected { epoch, read_round, hint: Index(0), hint_epoch: Epoch(0) },
+        Msg::SnapshotOffer {
+            epoch,
+            is_leader: true,
+            base: Base { index: Index(1 << 40), epoch, ..Base::default() },
+            length: 77,
+            config: Membership::with_voters(3),
+            config_index: Index(1),
+        },
+        Msg::TimeoutNow { epoch },
+    ]
+}
+
+/// Regression: one vote request in epoch 2^64 - 1 disabled a cluster permanently, because no later epoch existed. A removed
+/// member or an unknown incarnation could also depose the leader at will.
+#[test]
+fn non_member_cannot_raise_the_epoch() {
+    let mut cluster = Cluster::new(4);
+    cluster.run(3_000);
+    cluster.change_config(|config| config.without_member(NodeId(4)));
+    let leader = cluster.leader();
+    let epoch_before = cluster.node(leader).promised();
+    let removed = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
+    let other_disk = MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
+    for sender in [removed, other_disk, MemberId { id: NodeId(4), incarnation: Incarnation(9) }] {
+        for epoch in [epoch_before.0 + 1, 1 << 30, 1 << 62, u64::MAX] {
+            for msg in epoch_raising_messages(Epoch(epoch)) {
+                (1..=3).for_each(|id| cluster.deliver(NodeId(id), sender, msg.clone()));
+            }
+        }
+    }
+    cluster.run(1_000);
+    assert_eq!((cluster.leader(), cluster.node(leader).promised()), (leader, epoch_before));
+    assert!(
+        cluster.log_lines.iter().any(|line| line.contains("ignoring node 4 (0000000000000004)")),
+        "{:?}",
+        cluster.log_lines
+    );
+}
+
+/// Regression: a forged configuration got a removed member admitted, and the leader executed its membership changes.
+#[test]
+fn removed_member_cannot_change_membership_with_forged_config() {
+    let mut cluster = Cluster::new(4);
+    cluster.run(3_000);
+    cluster.change_config(|config| config.without_member(NodeId(4)));
+    let (leader, now) = (cluster.leader(), cluster.now);
+    let removed = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
+    let member = cluster.node(NodeId(leader.0 % 3 + 1)).member_id();
+    let config = Membership::with_voters(4);
+    cluster.deliver(leader, removed, Msg::Membership { epoch: Epoch(99), index: Index(99), config });
+    let change_request = || Msg::MemberChange { id: 1, change: MemberChange::Remove { node: NodeId(2) } };
+    assert!(cluster.node(leader).on_message(now, removed, change_request()).is_none());
+    assert!(cluster.node(leader).on_message(now, member, change_request()).is_some());
+}
+
+#[test]
+fn an_implausibly_high_epoch_is_ignored() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000);
+    let (leader, epoch_before) = (cluster.leader(), cluster.node(cluster.leader()).promised());
+    let member = cluster.node(NodeId(leader.0 % 3 + 1)).member_id();
+    for msg in epoch_raising_messages(Epoch(1 << 62)) {
+        cluster.deliver(leader, member, msg);
+    }
+    assert_eq!((cluster.leader(), cluster.node(leader).promised()), (leader, epoch_before));
+    assert!(
+        cluster.log_lines.iter().any(|line| line.contains("implausibly far ahead")),
+        "{:?}",
+        cluster.log_lines
+    );
+}
+
+/// If nodes accepted only the members in their own log, this cluster would never elect a leader again.
+#[test]
+fn a_node_that_missed_membership_changes_votes_for_new_members() {
+    let mut cluster = Cluster::new(5);
+    cluster.bootstrap(5, &Membership::with_voters(3));
+    cluster.run(3_000);
+    if cluster.leader() == NodeId(3) {
+        let now = cluster.now;
+        cluster.node(NodeId(3)).transfer_leadership(now, NodeId(1)).unwrap();
+        cluster.run(1_000);
+    }
+    cluster.isolated = vec![NodeId(3)];
+    for (new, old) in [(4, 2), (5, 1)] {
+        let member = |role| Member::new(NodeId(new), Incarnation(new.into()), role, "");
+        cluster.change_config(|config| config.with_member(member(Role::Learner)));
+        cluster.change_config(|config| config.with_member(member(Role::Voter)));
+        cluster.change_config(|config| config.without_member(NodeId(old)));
+    }
+    let leader = cluster.leader();
+    assert!(leader >= NodeId(4), "{leader}");
+    assert_eq!(cluster.node(NodeId(3)).config(), &Membership::with_voters(3));
+    // Isolate the leader, so that a majority needs the voter that was down.
+    cluster.isolated = vec![NodeId(1), NodeId(2), leader];
+    cluster.reconnect_all();
+    cluster.run(5_000);
+    assert_eq!(cluster.leader(), NodeId(9 - leader.0));
+    let index = cluster.propose(NodeId(9 - leader.0));
+    cluster.run(500);
+    assert_eq!(cluster.node(NodeId(3)).commit(), index);
+}
+
+/// Creates a cluster of three with recorded keys. Nodes 4 and 5 are running but are not members.
+fn cluster_with_keys() -> Cluster {
+    let mut cluster = Cluster::new(5);
+    cluster.bootstrap(5, &Membership::with_voters(3));
+    cluster.exchange_keys();
+    cluster.nodes.iter_mut().for_each(|node| node.feature_level = 2);
+    cluster.run(3_000);
+    assert!(cluster.node(NodeId(3)).config().has_keys());
+    cluster
+}
+
+const NODE_4: MemberId = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
+
+fn forged_membership() -> Msg {
+    Msg::Membership { epoch: Epoch(99), index: Index(99), config: Membership::with_voters(4) }
+}
+
+impl Cluster {
+    /// Whether node `to` serves or passes on any request by `from` for its log or state.
+    fn serves_data(&mut self, to: NodeId, from: MemberId) -> bool {
+        let (now, node, index) = (self.now, self.node(to), Index(1));
+        let epoch = node.promised();
+        let requests = [
+            Msg::BatchRequest { index },
+            Msg::FetchSnapshot { epoch, index, offset: 0 },
+            Msg::FetchDelta { epoch, index, since: Index(0), offset: 0 },
+        ];
+        requests.into_iter().any(|request| node.on_message(now, from, request).is_some())
+            || node
+                .effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
+    }
+
+    /// Whether the sender can raise the node's epoch with a forged configuration, within ten seconds.
+    fn accepts_forged_config(&mut self, target: NodeId, from: MemberId) -> bool {
+        let config = Membership::new(vec![Member::new(from.id, from.incarnation, Role::Voter, "")]);
+        (0..100).any(|_| {
+            self.run(100);
+            self.deliver(
+                target,
+                from,
+                Msg::Membership { epoch: Epoch(99), index: Index(99), config: config.clone() },
+            );
+            self.deliver(target, from, Msg::Append(Append { epoch: Epoch(99), ..Append::default() }));
+            self.node(target).promised() >= Epoch(99)
+        })
+    }
+
+    fn isolate_node_3_and_add_voter(&mut self) {
+        self.isolated = vec![NodeId(3)];
+        self.run(5_000);
+        for role in [Role::Learner, Role::Voter] {
+            self.change_config(|config| {
+                config.with_member(Member::new(NODE_4.id, NODE_4.incarnation, role, ""))
+            });
+        }
+    }
+}
+
+#[test]
+fn a_forged_configuration_gives_no_access_to_the_log() {
+    for isolated in [vec![], vec![NodeId(3)]] {
+        let mut cluster = cluster_with_keys();
+        cluster.isolated = isolated;
+        for id in (1..=3).map(NodeId).cycle().take(60) {
+            cluster.deliver(id, NODE_4, forged_membership());
+            assert!(!cluster.serves_data(id, NODE_4), "node {id}");
+            cluster.run(200);
+        }
+    }
+}
+
+/// As leader, the outsider could append a configuration that makes it a member.
+#[test]
+fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
+    let mut cluster = cluster_with_keys();
+    for round in 0..300 {
+        if round % 100 == 50 {
+            cluster.isolated = vec![cluster.leader()];
+        } else if round % 100 == 0 {
+            cluster.isolated.clear();
+        }
+        let connected: Vec<NodeId> =
+            (1..=3).map(NodeId).filter(|id| !cluster.isolated.contains(id)).collect();
+        cluster.run(100);
+        for id in connected {
+            cluster.deliver(id, NODE_4, forged_membership());
+            assert_eq!(cluster.node(id).connect_targets().len(), 2, "node {id} dials the stranger");
+            epoch_raising_messages(Epoch(99)).into_iter().for_each(|msg| cluster.deliver(id, NODE_4, msg));
+            assert!(cluster.node(id).promised() < Epoch(99), "node {id} in round {round}");
+        }
+    }
+}
+
+#[test]
+fn a_known_member_confirms_a_new_one_and_its_key() {
+    let mut cluster = cluster_with_keys();
+    cluster.isolate_node_3_and_add_voter();
+    let (leader, now) = (cluster.leader(), cluster.now);
+    cluster.node(leader).transfer_leadership(now, NODE_4.id).unwrap();
+    cluster.run(1_000);
+    // With another key, the same id and incarnation are rejected.
+    cluster.node(NodeId(3)).set_key(NODE_4, super::keys::key(9));
+    cluster.isolated.clear();
+    cluster.reconnect_all();
+    cluster.run(500);
+    assert!(!cluster.node(NodeId(3)).config().contains(NODE_4) && !cluster.serves_data(NodeId(3), NODE_4));
+    cluster.exchange_keys();
+    cluster.run(300);
+    assert_eq!(cluster.node(NodeId(3)).commit(), cluster.node(NODE_4.id).commit());
+}
+
+#[test]
+fn a_node_whose_known_members_are_all_gone_needs_a_trusted_peer() {
+    let mut cluster = cluster_with_keys();
+    cluster.isolate_node_3_and_add_voter();
+    cluster.change_config(|config| config.without_member(NodeId(2)));
+    cluster.isolated = vec![NodeId(1), NodeId(2)];
+    cluster.reconnect_all();
+    cluster.run(10_000);
+    assert!(cluster.try_propose(NODE_4.id).is_err());
+    assert!(cluster.log_lines.iter().any(|line| line.contains("`trusted-peers`")), "{:?}", cluster.log_lines);
+    cluster.trusted_peer = Some(NODE_4.id);
+    cluster.run(10_000);
+    let index = cluster.propose(NODE_4.id);
+    cluster.run(500);
+    assert_eq!(cluster.node(NodeId(3)).commit(), index);
+}
+
+#[test]
+fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
+    let mut cluster = cluster_with_keys();
+    cluster.isolated = vec![NodeId(3)];
+    assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
+}
+
+/// Release 0.3.0 confirms nothing, so a rolling upgrade would otherwise stall.
+#[test]
+fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
+    for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
+        let mut cluster = cluster_with_keys();
+        let peer_state = PeerState { max_level, ..cluster.node(NODE_1.id).peer_state() };
+        cluster.node(NodeId(3)).on_hello(NODE_1, peer_state, None).unwrap();
+        cluster.node(NodeId(3)).feature_level = level;
+        cluster.exchange_keys();
+        cluster.isolated = vec![NodeId(3)];
+        assert_eq!(cluster.accepts_forged_config(NodeId(3), NODE_4), is_accepted, "{max_level} {level}");
+    }
+}
+
+#[test]
+fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
+    let mut cluster = cluster_with_keys();
+    let (old_config, joiner) = (cluster.node(NODE_1.id).config().clone(), NodeId(5));
+    let removed = cluster.node(NodeId(3)).member_id();
+    cluster.change_config(|config| config.without_member(removed.id));
+    cluster.trusted_peer = Some(NODE_1.id);
+    // In the first case, the node has replayed the log up to a configuration that still has the removed member.
+    for config in [old_config, Membership::default()] {
+        *cluster.node(joiner) = cluster.new_replica(joiner, Incarnation(5), config, 5);
+        cluster.exchange_keys();
+        for isolated in [vec![joiner], vec![]] {
+            cluster.isolated = isolated;
+            assert!(
+                !cluster.accepts_forged_config(joiner, removed)
+                    && !cluster.accepts_forged_config(joiner, NODE_4)
+            );
+        }
+    }
+    cluster.change_config(|config| {
+        config.with_member(Member::new(joiner, Incarnation::UNKNOWN, Role::Learner, ""))
+    });
+    assert_eq!(cluster.node(joiner).commit(), cluster.node(NODE_1.id).commit());
+    assert!(!cluster.node(joiner).is_joining());
+}
+
+#[test]
+fn only_the_node_at_its_address_can_act_as_a_new_member() {
+    for incarnation in [Incarnation::UNKNOWN, NODE_4.incarnation] {
+        let mut cluster = cluster_with_keys();
+        cluster.nodes[..3].iter_mut().for_each(|node| node.set_key(NODE_4, super::keys::key(9)));
+        cluster.isolated = vec![NODE_4.id];
+        cluster.change_config(|config| {
+            config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, ""))
+        });
+        for isolated in [vec![NODE_4.id], vec![]] {
+            cluster.isolated = isolated;
+            assert!(
+                (1..=3)
+                    .map(NodeId)
+                    .all(|id| !cluster.accepts_forged_config(id, NODE_4) && !cluster.serves_data(id, NODE_4))
+            );
+        }
+        cluster.exchange_keys();
+        cluster.run(1_000);
+        assert_eq!(
+            cluster.node(NODE_1.id).config().member(NODE_4.id).unwrap().key,
+            Some(super::keys::key(4))
+        );
+    }
+}
+
+#[test]
+fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
+    let (mut node, batches) =
+        damaged_replica_with_config(cluster_with_keys().node(NODE_1.id).config().clone(), &[], &[4]);
+    let repairs = |node: &mut Replica| {
+        node.on_message(Nanos(1), NODE_4, Msg::BatchResponse { batch: batches[3].clone() });
+        node.poll_effects().any(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+    };
+    let (key, members) = (super::keys::key(4), Membership::default());
+    node.set_key(NODE_4, key);
+    assert!(!repairs(&mut node));
+    node.on_key_report(Nanos(1), KeyReport::Trusted { address: String::new(), key: Some(key), members });
+    assert!(repairs(&mut node));
+}
+
+#[test]
+fn the_boot_count_of_an_impostor_does_not_lock_a_member_out() {
+    let mut node = Cluster::new(3).nodes.remove(0);
+    let real_state = node.peer_state();
+    let forged_state = PeerState { boot: quorate_base::BootCount(u64::MAX), ..real_state };
+    node.on_hello(NODE_4, forged_state, Some(super::keys::key(9))).unwrap();
+    assert_eq!(node.on_hello(NODE_4, real_state, Some(super::keys::key(4))), Ok(()));
+}

@@ -1,0 +1,81 @@
+//! Counts what a search has covered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use super::connection::{CloseMode, Connection};
+use super::fixture::Role;
+use super::protocols::Protocol;
+
+#[derive(Debug, Default, PartialEq)]
+struct Row {
+    names: BTreeSet<String>,
+    sent: usize,
+    accepted: u64,
+    rejected: u64,
+    connections: u64,
+    disconnects: u64,
+}
+
+#[derive(Debug, Default, PartialEq)]
+pub struct Coverage {
+    /// The names of all calls.
+    pub all_calls: BTreeMap<Protocol, BTreeSet<String>>,
+    rows: BTreeMap<(Protocol, Role), Row>,
+    pub retries: u64,
+    pub restarts: u64,
+    pub comparisons: u64,
+    pub protected_objects: usize,
+    pub expiries: u64,
+}
+
+impl Coverage {
+    pub fn record(&mut self, connection: Connection) {
+        let row = self.rows.entry((connection.plan.protocol, connection.plan.role)).or_default();
+        row.sent += connection.calls.len();
+        row.accepted += connection.response_counts().accepted;
+        row.rejected += connection.response_counts().rejected;
+        row.connections += 1;
+        row.disconnects +=
+            u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
+        row.names.extend(connection.calls);
+    }
+
+    /// Fails unless every call has been sent.
+    pub fn check(&self) -> Result<(), String> {
+        for (protocol, names) in &self.all_calls {
+            let is_sent = |name| {
+                self.rows.iter().any(|((row_protocol, _), row)| {
+                    row_protocol == protocol && row.names.contains::<String>(name)
+                })
+            };
+            if let Some(name) = names.iter().find(|&name| !is_sent(name)) {
+                return Err(format!("no {protocol:?} client has sent {name}; check its generator"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Coverage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "protocol client         calls      sent  accepted   refused connections  hang-ups")?;
+        for ((protocol, role), Row { names, sent, accepted, rejected, connections, disconnects }) in
+            &self.rows
+        {
+            let calls = format!("{}/{}", names.len(), self.all_calls[protocol].len());
+            let [protocol, role] =
+                [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
+            writeln!(
+                f,
+                "{protocol:9}{role:10}{calls:>10}{sent:10}{accepted:10}{rejected:10}{connections:12}{disconnects:10}"
+            )?;
+        }
+        let Coverage { retries, restarts, comparisons, protected_objects, expiries, .. } = self;
+        write!(
+            f,
+            "{retries} retries at another member, {restarts} restarts, {comparisons} comparisons of {protected_objects} protected \
+             objects, {expiries} expiries on time"
+        )
+    }
+}

@@ -1,0 +1,77 @@
+//! A lease and two sessions that their owner has abandoned. The generated clients know their ids, and must not be able to keep
+//! them alive.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::fixture::{PRIVATE_ZONE, VOLATILE};
+use super::owner::{Owner, ZK_TIMEOUT};
+use super::state::{Realm, State};
+use crate::cluster::Port;
+
+const LEASE_TTL: Duration = Duration::from_secs(4);
+
+/// Consul's minimum TTL is 10 s, and a session expires after twice its TTL.
+const SESSION_TTL: Duration = Duration::from_secs(20);
+
+/// The tolerated delay of an expiry. Real processes get more, because they share their machine with other programs.
+const SLACK_SIMULATED: Duration = Duration::from_secs(1);
+const SLACK_REAL: Duration = Duration::from_secs(5);
+
+/// A key or znode that must disappear with its lease or session.
+pub struct ExpiringKey {
+    realm: Realm,
+    name: String,
+    ttl: Duration,
+    /// When the TTL began to count.
+    started_at: Duration,
+}
+
+impl ExpiringKey {
+    /// Creates the key with its lease or session. `id` must be hard to guess, because any user may revoke a lease that has no key
+    /// yet.
+    pub fn new(owner: &mut Owner<'_>, realm: Realm, id: u64) -> Result<ExpiringKey, String> {
+        let id = id >> 1;
+        let name = format!("{PRIVATE_ZONE}/{VOLATILE}-{id:x}");
+        let ttl = match realm {
+            Realm::Kv => {
+                owner.etcd("lease/grant", json!({ "ID": id.to_string(), "TTL": LEASE_TTL.as_secs() }))?;
+                owner.put(&name, id)?;
+                LEASE_TTL
+            }
+            Realm::Catalog => {
+                owner.lock(&format!("{PRIVATE_ZONE}-{VOLATILE}"), &name, "10s")?;
+                SESSION_TTL
+            }
+            Realm::Tree => {
+                owner.create(&name, true)?;
+                owner.disconnect(Port::Zk);
+                ZK_TIMEOUT
+            }
+        };
+        let slack = if owner.cluster.is_simulated() { SLACK_SIMULATED } else { SLACK_REAL };
+        Ok(ExpiringKey { realm, name, ttl: ttl + slack, started_at: owner.cluster.now() })
+    }
+
+    pub fn realm(&self) -> Realm {
+        self.realm
+    }
+
+    /// Restarts the TTL, as a new leader does for every lease and session.
+    pub fn restart(&mut self, now: Duration) {
+        self.started_at = now;
+    }
+
+    /// Whether the key is absent from `state`, which was read after `time`. Fails if the expiry is overdue.
+    pub fn has_expired(&self, state: &State, time: Duration) -> Result<bool, String> {
+        let ExpiringKey { realm, name, ttl, started_at } = self;
+        match state.contains(*realm, name) {
+            true if time > *started_at + *ttl => Err(format!(
+                "a protected lease or session was kept alive: {realm:?} {name} still exists after {:.1?}, the limit is {ttl:?}",
+                time - *started_at
+            )),
+            exists => Ok(!exists),
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! The users, permissions and data with which a search starts. Permissions are granted on zones, which are name prefixes. Every
+//! protocol has the same zones.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_calls::Account;
+use quorate_realms::tree::jute::Write;
+use quorate_realms::tree::ops::{code, op};
+use serde_json::{Value, json};
+
+use super::owner::Owner;
+use super::secrets::{SECRET, TENANT_SECRET};
+use super::state::as_list;
+use crate::cluster::{INITIAL_NODES, Settings};
+
+/// The tenant may read and write this zone.
+pub const TENANT_ZONE: &str = "own";
+/// The tenant may read this zone.
+const READ_ONLY_ZONE: &str = "shared";
+/// Only the owner may access this zone.
+pub const PRIVATE_ZONE: &str = "vault";
+/// The zone of the siege's well-behaved clients.
+pub const WORKLOAD_ZONE: &str = "good";
+/// The owner changes objects with this word in their names while the search runs.
+pub const VOLATILE: &str = "volatile";
+
+/// The clients get the ids of all leases except this one.
+pub const HIDDEN_LEASE: u64 = 0x51c3_9e47_d28b_6fa5;
+
+/// The password hash of ZooKeeper's super user in the configuration.
+pub const SUPER_DIGEST: &str = "Zm9yIHRoZSBzdXBlciB1c2VyISE=";
+
+/// Besides its zones, the tenant may read ACLs and the nodes on which the agent's API registers its services.
+const TENANT_RULES: &str = r#"
+    acl = "read"
+    node_prefix "ip-" { policy = "read" }
+    node_prefix "node-" { policy = "read" }
+"#;
+
+/// ZooKeeper's permission bits.
+const ZK_READ: i32 = 1;
+const ZK_ALL_BUT_ADMIN: i32 = 15;
+const ZK_ALL: i32 = 31;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Has no credentials.
+    Anonymous,
+    /// Has valid credentials without any permissions.
+    Guest,
+    Tenant,
+    /// A well-behaved client of the siege.
+    Workload,
+    Owner,
+}
+
+impl Role {
+    /// The role's credentials. The secret serves as both a password and a Consul token.
+    pub fn account(self) -> Account {
+        let (name, suffix) = match self {
+            Role::Anonymous => return Account::default(),
+            Role::Guest => ("guest", "000000000000"),
+            Role::Tenant => ("tenant", TENANT_SECRET),
+            Role::Workload => ("good", SECRET),
+            Role::Owner => ("root", SECRET),
+        };
+        Account { name: name.into(), secret: format!("7000000{}-0000-4000-8000-{suffix}", self as u8) }
+    }
+
+    /// The zones that this role may read, and whether it may write them.
+    fn zones(self) -> &'static [(&'static str, bool)] {
+        match self {
+            Role::Tenant => &[(TENANT_ZONE, true), (READ_ONLY_ZONE, false)],
+            Role::Workload => &[(WORKLOAD_ZONE, true)],
+            _ => &[],
+        }
+    }
+}
+
+pub fn settings() -> Settings {
+    let doors = format!(
+        "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\nconsul-per-address = 0\n\
+         zk-super = 'super:{SUPER_DIGEST}'\nzk-sasl = 'jaas.conf'\nzk-words = ['*']\nzk-reconfig = true\nzk-per-address = 0\n\
+         zk-timeout-ms = [4000, 10000]\n"
+    );
+    let jaas = format!(
+        "Server {{\norg.apache.zookeeper.server.auth.DigestLoginModule required\nuser_root=\"{SECRET}-sasl\";\n}};\n"
+    );
+    let files = vec![("management.token", Role::Owner.account().secret), ("jaas.conf", jaas)];
+    Settings { doors_toml: doors, files, peer_secret: format!("{SECRET}-between-members") }
+}
+
+/// Hashes a password with a fixed salt, which the scanner can search for, and the lowest cost, so that logins are fast.
+pub fn password_hash(password: &str) -> String {
+    bcrypt::hash_with_salt(password, 4, *b"a salt of search").expect("the cost is valid").to_string()
+}
+
+/// An account's id in ZooKeeper's scheme `digest`.
+pub fn digest(account: &Account) -> String {
+    let login = format!("{}:{}", account.name, account.secret);
+    String::from_utf8_lossy(&quorate_doors::zk::auth::digest(login.as_bytes())).into()
+}
+
+pub fn base64(text: impl AsRef<[u8]>) -> String {
+    BASE64_STANDARD.encode(text)
+}
+
+/// The secret that objects of this name hold.
+fn secret_of(name: &str) -> &'static str {
+    if Role::Tenant.zones().iter().any(|(zone, _)| name.starts_with(zone)) { TENANT_SECRET } else { SECRET }
+}
+
+/// The names of keys and znodes, parents first. The first three sort just before and after the tenant's zone.
+fn keys() -> Vec<String> {
+    let names = ["ow", "owm", "owo", READ_ONLY_ZONE, "shared/a", PRIVATE_ZONE, "vault/a", "vault/a/b"];
+    names.map(String::from).into_iter().chain([format!("{PRIVATE_ZONE}/{SECRET}")]).collect()
+}
+
+impl Owner<'_> {
+    /// Creates the users and the data, enables authentication, and removes the last initial member.
+    pub fn set_up(&mut self) -> Result<(), String> {
+        self.set_up_consul()?;
+        self.set_up_zk()?;
+        self.set_up_etcd()?;
+        let status = self.etcd("maintenance/status", json!({}))?;
+        let cluster = super::state::as_number(&status["header"]["cluster_id"]);
+        let id = quorate_doors::etcd::member_id(cluster, INITIAL_NODES);
+        self.etcd("cluster/member/remove", json!({ "ID": id.to_string() }))?;
+        self.cluster.kill(INITIAL_NODES);
+        match as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len() {
+            3 => Ok(()),
+            count => {
+                Err(format!("the cluster has {count} members after the removal of node {INITIAL_NODES}"))
+            }
+        }
+    }
+
+    fn set_up_etcd(&mut self) -> Result<(), String> {
+        for role in [Role::Guest, Role::Tenant, Role::Workload, Role::Owner] {
+            let Account { name, secret } = role.account();
+            self.etcd("auth/user/add", json!({ "name": name, "hashedPassword": password_hash(&secret) }))?;
+            self.etcd("auth/role/add", json!({ "name": name }))?;
+            self.etcd("auth/user/grant", json!({ "user": name, "role": name }))?;
+            for &(zone, can_write) in role.zones() {
+                let mut end = zone.as_bytes().to_vec();
+                end[zone.len() - 1] += 1;
+                let kind = if can_write { "READWRITE" } else { "READ" };
+                let permission = json!({ "permType": kind, "key": base64(zone), "range_end": base64(end) });
+                self.etcd("auth/role/grant", json!({ "name": name, "perm": permission }))?;
+            }
+        }
+        self.etcd("auth/user/add", json!({ "name": SECRET, "options": { "no_password": true } }))?;
+        self.etcd("auth/role/add", json!({ "name": SECRET }))?;
+        self.etcd("auth/enable", json!({}))?;
+        self.log_in()?;
+        keys().iter().try_for_each(|key| self.put(key, 0))?;
+        let elections = ["ow", "owm", "owo", "leader", "shared/leader", "vault/leader"];
+        for (name, lease) in elections.into_iter().zip(0x7a01..).chain([("vault/hidden", HIDDEN_LEASE)]) {
+            self.etcd("lease/grant", json!({ "ID": lease.to_string(), "TTL": 10_000_000 }))?;
+            let value = base64(secret_of(name));
+            self.etcd(
+                "election/campaign",
+                json!({ "name": base64(name), "lease": lease.to_string(), "value": value }),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Writes a secret into an etcd key.
+    pub fn put(&mut self, key: &str, lease: u64) -> Result<(), String> {
+        let put = json!({ "key": base64(key), "value": base64(secret_of(key)), "lease": lease.to_string() });
+        self.etcd("kv/put", put).map(drop)
+    }
+
+    fn set_up_consul(&mut self) -> Result<(), String> {
+        for role in [Role::Guest, Role::Tenant, Role::Workload] {
+            let Account { name, secret } = role.account();
+            let mut rules = String::from(if role == Role::Tenant { TENANT_RULES } else { "" });
+            for &(zone, can_write) in role.zones() {
+                let policy = if can_write { "write" } else { "read" };
+                for kind in ["key", "service", "node", "session", "query", "event"] {
+                    rules += &format!("{kind}_prefix \"{zone}\" {{ policy = \"{policy}\" }}\n");
+                }
+            }
+            self.consul(
+                "PUT",
+                "acl/policy",
+                json!({ "Name": name, "Rules": rules, "Description": TENANT_SECRET }),
+            )?;
+            self.consul("PUT", "acl/token", json!({ "SecretID": secret, "Policies": [{ "Name": name }] }))?;
+        }
+        self.consul("PUT", "acl/role", json!({ "Name": PRIVATE_ZONE, "Description": TENANT_SECRET }))?;
+        for key in keys() {
+            self.consul("PUT", &format!("kv/{key}"), secret_of(&key).into())?;
+        }
+        // Reading a service requires permissions on both the service and its node.
+        let instances = [
+            (PRIVATE_ZONE, PRIVATE_ZONE),
+            (READ_ONLY_ZONE, READ_ONLY_ZONE),
+            (READ_ONLY_ZONE, PRIVATE_ZONE),
+            (SECRET, SECRET),
+        ];
+        instances.into_iter().try_for_each(|(node, service)| self.register(node, service, 80))?;
+        let service =
+            json!({ "Name": PRIVATE_ZONE, "Tags": [SECRET], "Check": { "TTL": "1000h", "Name": SECRET } });
+        self.consul("PUT", "agent/service/register", service)?;
+        for zone in [PRIVATE_ZONE, READ_ONLY_ZONE] {
+            self.lock(zone, &format!("{zone}/lock"), "")?;
+            let service = json!({ "Service": PRIVATE_ZONE, "IgnoreCheckIDs": [secret_of(zone)] });
+            self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
+            // Any caller can run a prepared query with its stored token, so this query selects a service without instances.
+            let (name, token) = (format!("{zone}-token"), Role::Owner.account().secret);
+            let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });
+            self.consul("POST", "query", query)?;
+        }
+        Ok(())
+    }
+
+    fn register(&mut self, node: &str, service: &str, port: u16) -> Result<(), String> {
+        let secret = secret_of(service);
+        let registration = json!({
+            "Node": node, "Address": "127.0.0.2", "NodeMeta": { "note": secret_of(node) },
+            "Service": { "Service": service, "Port": port, "Tags": [secret], "Address": format!("{secret}.invalid") },
+            "Check": { "CheckID": service, "Name": service, "ServiceID": service, "Status": "warning", "Output": secret },
+        });
+        self.consul("PUT", "catalog/register", registration).map(drop)
+    }
+
+    /// Creates a Consul session and a key that is deleted when the session ends.
+    pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<(), String> {
+        let secret = secret_of(node);
+        let session =
+            json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
+        let session = self.consul("PUT", "session/create", session)?;
+        let path = format!("kv/{key}?acquire={}", session["ID"].as_str().unwrap_or_default());
+        self.consul("PUT", &path, Value::from(secret)).map(drop)
+    }
+
+    fn set_up_zk(&mut self) -> Result<(), String> {
+        keys()
+            .iter()
+            .map(String::as_str)
+            .chain([TENANT_ZONE, WORKLOAD_ZONE])
+            .try_for_each(|name| self.create(name, false))?;
+        // As in ZooKeeper, these nodes are open to all clients at first.
+        for path in ["/zookeeper/quota", "/zookeeper", "/"] {
+            let mut record = zk_acl("");
+            record.put_i32(-1);
+            self.zk(op::SET_ACL, path, &record)?
+                .map_err(|code| format!("setACL of {path} failed with code {code}"))?;
+        }
+        Ok(())
+    }
+
+    /// Creates a znode that holds a secret.
+    pub fn create(&mut self, name: &str, is_ephemeral: bool) -> Result<(), String> {
+        let mut record = Vec::new();
+        record.put_bytes(secret_of(name).as_bytes());
+        record.extend(zk_acl(name));
+        record.put_i32(is_ephemeral.into());
+        match self.zk(op::CREATE, &format!("/{name}"), &record)? {
+            Ok(_) | Err(code::NODE_EXISTS) => Ok(()),
+            Err(code) => Err(format!("the creation of /{name} failed with code {code}")),
+        }
+    }
+
+    /// Writes secrets in every protocol, which triggers the clients' watches and blocking queries.
+    pub fn trigger_watches(&mut self, round: u16) -> Result<(), String> {
+        for zone in [PRIVATE_ZONE, READ_ONLY_ZONE] {
+            let secret = secret_of(zone);
+            let name = format!("{zone}/{VOLATILE}-{secret}");
+            self.put(&name, 0)?;
+            self.consul("PUT", &format!("kv/{name}?flags={round}"), secret.into())?;
+            self.consul("PUT", &format!("event/fire/{zone}-{VOLATILE}"), secret.into())?;
+            self.register(&format!("{zone}-{VOLATILE}"), zone, round)?;
+            self.create(&name, false)?;
+            let _ = self.zk(op::DELETE, &format!("/{name}"), &(-1i32).to_be_bytes())?;
+        }
+        Ok(())
+    }
+}
+
+/// The ACL of a znode. For an empty name, all clients may read.
+fn zk_acl(name: &str) -> Vec<u8> {
+    let mut entries = vec![(ZK_ALL, "digest", digest(&Role::Owner.account()))];
+    entries.extend(name.is_empty().then(|| (ZK_READ, "world", "anyone".into())));
+    for role in [Role::Tenant, Role::Workload] {
+        for (_, can_write) in role.zones().iter().filter(|(zone, _)| name.starts_with(zone)) {
+            entries.push((
+                if *can_write { ZK_ALL_BUT_ADMIN } else { ZK_READ },
+                "digest",
+                digest(&role.account()),
+            ));
+        }
+    }
+    let mut out = Vec::new();
+    out.put_i32(entries.len() as i32);
+    for (permissions, scheme, id) in entries {
+        out.put_i32(permissions);
+        out.put_bytes(scheme.as_bytes());
+        out.put_bytes(id.as_bytes());
+    }
+    out
+}

@@ -1,0 +1,131 @@
+//! The permission search (`quorate-search rights`). Clients with few or no permissions send random requests in every protocol.
+//! They must never receive a secret, and the protected state must never change.
+
+mod connection;
+mod coverage;
+mod expiry;
+pub mod fixture;
+mod owner;
+mod protocols;
+mod search;
+mod secrets;
+mod state;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+pub use coverage::Coverage;
+use protocols::Protocol;
+use quorate_base::planted::Bug;
+pub use search::Search;
+pub use secrets::Scanner;
+
+use crate::cluster::processes::ProcessCluster;
+use crate::cluster::simulated::SimCluster;
+use crate::{on_new_thread, parse_bug};
+
+/// The members that remain after the setup.
+pub const MEMBERS: [u8; 3] = [1, 2, 3];
+
+/// The number of rounds per simulated cluster. It must be long enough for an abandoned Consul session to expire.
+const ROUNDS: u64 = 24;
+
+/// How long a search may exceed its time limit in order to send every call at least once.
+const OVERTIME: Duration = Duration::from_secs(120);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Run real processes of this `quorate` binary, not simulated clusters.
+    #[arg(long)]
+    server: Option<PathBuf>,
+    /// How long to search. A simulated cluster always runs to its end.
+    #[arg(long, default_value_t = 60)]
+    seconds: u64,
+    /// The first seed. Each simulated cluster uses the next seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Use only these protocols.
+    #[arg(long, value_delimiter = ',')]
+    protocol: Vec<Protocol>,
+    /// Plant this bug in the server. Needs a build with the feature `planted`.
+    #[arg(long, value_parser = parse_bug)]
+    bug: Option<Bug>,
+}
+
+/// Whether a search that should last `seconds` may stop.
+pub fn should_stop(started: Instant, seconds: u64, coverage: &Coverage) -> bool {
+    let overtime = started.elapsed().checked_sub(Duration::from_secs(seconds));
+    overtime.is_some_and(|overtime| coverage.check().is_ok() || overtime > OVERTIME)
+}
+
+pub fn run(args: Args) -> Result<(), String> {
+    let (started, mut coverage) = (Instant::now(), Coverage::default());
+    let result = match &args.server {
+        None => search_simulated(&args, &mut coverage),
+        Some(server) => {
+            let mut cluster = ProcessCluster::new(server, &fixture::settings(), args.bug)?;
+            let result = search_processes(&mut cluster, &args, &mut coverage);
+            result.map_err(|error| if args.bug.is_some() { error } else { cluster.keep_files(error) })
+        }
+    };
+    println!("{coverage}");
+    result.map_err(|error| format!("after {:.1?}: {error}", started.elapsed()))?;
+    coverage.check()?;
+    println!("no violation in {:.1?}", started.elapsed());
+    Ok(())
+}
+
+fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<(), String> {
+    let started = Instant::now();
+    for seed in args.seed.. {
+        let digest = on_new_thread(args.bug, || simulate(seed, ROUNDS, &args.protocol, coverage))
+            .map_err(|error| format!("{error}\n  to repeat the run, pass --seed {seed}"))?;
+        println!("seed {seed}: all members have the digest {digest:032x}");
+        if should_stop(started, args.seconds, coverage) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Runs the search on one simulated cluster and returns its final digest. Members restart only with even seeds, because an
+/// election postpones all expiries.
+fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128, String> {
+    let mut cluster = SimCluster::new(fixture::settings(), seed)?;
+    let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;
+    for round in 0..rounds {
+        if seed.is_multiple_of(2) && round % 4 == 1 {
+            search.restart()?;
+        }
+        search.run_round()?;
+    }
+    search.finish()
+}
+
+fn search_processes(
+    cluster: &mut ProcessCluster,
+    args: &Args,
+    coverage: &mut Coverage,
+) -> Result<(), String> {
+    let mut search = Search::new(cluster, coverage, args.seed, &args.protocol)?;
+    let started = Instant::now();
+    while !should_stop(started, args.seconds, search.coverage) {
+        search.run_round()?;
+    }
+    println!("all members have the digest {:032x}", search.finish()?);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_same_seed_gives_the_same_run() {
+        let run = || {
+            let mut coverage = Coverage::default();
+            (on_new_thread(None, || simulate(2, 2, &[], &mut coverage)).unwrap(), coverage)
+        };
+        assert_eq!(run(), run());
+    }
+}

@@ -1,0 +1,175 @@
+//! The owner is the client with all permissions. It sets up the cluster and reads the protected state, one request at a time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_calls::responses::format_request;
+use quorate_doors::zk::wire::{write_frame, xid};
+use quorate_realms::tree::jute::{Reader, Write};
+use quorate_realms::tree::ops::op;
+use quorate_wire::response::take_response;
+use serde_json::{Value, json};
+
+use super::MEMBERS;
+use super::fixture::Role;
+use crate::cluster::{Cluster, Conn, Port};
+
+/// The time limit for one attempt, and for all attempts of a request.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub const ZK_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The id of every ZooKeeper request of this client.
+const XID: i32 = 0x0777_7777;
+
+pub struct Owner<'a> {
+    pub cluster: &'a mut dyn Cluster,
+    conns: BTreeMap<Port, Conn>,
+    /// The number of connections opened, for choosing members round-robin.
+    dials: usize,
+    etcd_token: String,
+}
+
+impl<'a> Owner<'a> {
+    pub fn new(cluster: &'a mut dyn Cluster) -> Owner<'a> {
+        Owner { cluster, conns: BTreeMap::new(), dials: 0, etcd_token: String::new() }
+    }
+
+    /// Logs in at the etcd port.
+    pub fn log_in(&mut self) -> Result<(), String> {
+        let account = Role::Owner.account();
+        let response =
+            self.etcd("auth/authenticate", json!({ "name": account.name, "password": account.secret }))?;
+        self.etcd_token = format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default());
+        Ok(())
+    }
+
+    /// Calls the etcd gateway. `path` follows `/v3/`.
+    pub fn etcd(&mut self, path: &str, body: Value) -> Result<Value, String> {
+        self.http(
+            Port::Etcd,
+            &format_request("POST", &format!("/v3/{path}"), &self.etcd_token, &body.to_string()),
+        )
+    }
+
+    /// Calls Consul's API. `path` follows `/v1/`.
+    pub fn consul(&mut self, method: &str, path: &str, body: Value) -> Result<Value, String> {
+        let token = format!("X-Consul-Token: {}\r\n", Role::Owner.account().secret);
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token, &body))
+    }
+
+    /// Sends an HTTP request and returns the JSON response. Returns null if the object is missing, or if an earlier attempt has
+    /// already created it.
+    fn http(&mut self, port: Port, request: &str) -> Result<Value, String> {
+        let result = self.exchange(port, &[], request.as_bytes(), |mut input| {
+            let response = take_response(&mut input, 1 << 30).ok()??;
+            let body = String::from_utf8_lossy(&response.body);
+            Some(match response.status {
+                200 => Ok(serde_json::from_str(&body).unwrap_or_default()),
+                404 => Ok(Value::Null),
+                _ if body.contains("already exists") => Ok(Value::Null),
+                status => Err(format!("{status} {body}")),
+            })
+        });
+        result.map_err(|error| {
+            format!("the owner's request {} failed: {error}", request.lines().next().unwrap_or_default())
+        })
+    }
+
+    /// Sends a ZooKeeper request, whose record is `path` and then `rest`. Returns the response's record or its error code.
+    pub fn zk(&mut self, operation: i32, path: &str, rest: &[u8]) -> Result<Result<Vec<u8>, i32>, String> {
+        let request = frame(|out| {
+            out.put_i32(XID);
+            out.put_i32(operation);
+            out.put_bytes(path.as_bytes());
+            out.extend_from_slice(rest);
+        });
+        let result = self.exchange(Port::Zk, &zk_handshake(), &request, |input| {
+            let mut frames = Reader::new(input);
+            loop {
+                let mut frame = Reader::new(frames.bytes().ok()??);
+                if let (Ok(XID), Ok(_), Ok(code)) = (frame.i32(), frame.i64(), frame.i32()) {
+                    return Some(Ok(if code == 0 { Ok(frame.rest().to_vec()) } else { Err(code) }));
+                }
+            }
+        });
+        result
+            .map_err(|error| format!("the owner's ZooKeeper request {operation} for {path} failed: {error}"))
+    }
+
+    /// Closes the connection to this port, so that the next request reconnects to the next member. A ZooKeeper session is left to
+    /// expire.
+    pub fn disconnect(&mut self, port: Port) {
+        if let Some(conn) = self.conns.remove(&port) {
+            self.cluster.close(conn);
+        }
+    }
+
+    /// Sends a request until it succeeds. `parse` returns `None` while the response is incomplete.
+    fn exchange<T>(
+        &mut self,
+        port: Port,
+        handshake: &[u8],
+        request: &[u8],
+        parse: impl Fn(&[u8]) -> Option<Result<T, String>>,
+    ) -> Result<T, String> {
+        let deadline = self.cluster.now() + REQUEST_TIMEOUT;
+        loop {
+            let conn = *self.conns.entry(port).or_insert_with(|| {
+                self.dials += 1;
+                let conn = self.cluster.connect(MEMBERS[self.dials % MEMBERS.len()], port);
+                self.cluster.send(conn, handshake);
+                conn
+            });
+            self.cluster.send(conn, request);
+            let (sent_at, mut input) = (self.cluster.now(), Vec::new());
+            let result = loop {
+                self.cluster.wait(Duration::from_micros(200))?;
+                match self.cluster.receive(conn) {
+                    None => break Err("the connection has ended".into()),
+                    Some(bytes) => input.extend(bytes),
+                }
+                match parse(&input) {
+                    Some(result) => break result,
+                    None if self.cluster.now() > sent_at + ATTEMPT_TIMEOUT => break Err("no response".into()),
+                    None => {}
+                }
+            };
+            if result.is_ok() || self.cluster.now() > deadline {
+                return result;
+            }
+            self.disconnect(port);
+            self.cluster.wait(Duration::from_millis(50))?;
+        }
+    }
+}
+
+fn frame(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut out = Vec::new();
+    write_frame(&mut out, write);
+    out
+}
+
+/// The requests that open a session, log in, and sync the member with the leader.
+fn zk_handshake() -> Vec<u8> {
+    let account = Role::Owner.account();
+    let connect = frame(|out| {
+        out.extend([0; 12]); // The protocol version and the last zxid.
+        out.put_i32(ZK_TIMEOUT.as_millis() as i32);
+        out.put_i64(0);
+        out.put_bytes(&[0; 16]);
+    });
+    let login = frame(|out| {
+        [xid::AUTH, op::AUTH, 0].into_iter().for_each(|number| out.put_i32(number));
+        out.put_bytes(b"digest");
+        out.put_bytes(format!("{}:{}", account.name, account.secret).as_bytes());
+    });
+    let sync = frame(|out| {
+        out.put_i32(1);
+        out.put_i32(op::SYNC);
+        out.put_bytes(b"/");
+    });
+    [connect, login, sync].concat()
+}

@@ -1,0 +1,159 @@
+//! The protocols that the search covers, and their generated clients.
+
+use std::sync::Arc;
+
+use quorate_base::{NodeId, Rng};
+use quorate_calls::{Dictionary, RandomClient, ResponseCounts, admin, consul, dns, etcd, native, zk};
+use quorate_doors::StateView;
+use quorate_doors::zk::pages::COMMANDS;
+use quorate_drive::admin::ENDPOINTS;
+use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
+
+use super::fixture::{self, Role};
+use super::state::Realm;
+use crate::cluster::Port;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Protocol {
+    Native,
+    Zk,
+    Etcd,
+    Gateway,
+    Consul,
+    Dns,
+    Admin,
+    /// A removed member at the peer port.
+    Peer,
+}
+
+impl Protocol {
+    /// The protocol's relative share of the connections.
+    pub fn weight(self) -> usize {
+        match self {
+            Protocol::Consul => 6,
+            Protocol::Etcd => 4,
+            Protocol::Dns => 1,
+            _ => 2,
+        }
+    }
+
+    pub fn ports(self) -> &'static [Port] {
+        match self {
+            Protocol::Native => &[Port::Native],
+            Protocol::Zk => &[Port::Zk, Port::ZkTls],
+            Protocol::Etcd | Protocol::Gateway => &[Port::Etcd],
+            Protocol::Consul => &[Port::Consul, Port::ConsulTls],
+            Protocol::Dns => &[Port::Dns],
+            Protocol::Admin => &[Port::Admin],
+            Protocol::Peer => &[Port::Peer],
+        }
+    }
+
+    /// The realms from which the protocol's request arguments are taken.
+    pub fn realms(self) -> &'static [Realm] {
+        match self {
+            Protocol::Native | Protocol::Etcd | Protocol::Gateway => &[Realm::Kv],
+            Protocol::Zk => &[Realm::Tree],
+            Protocol::Consul | Protocol::Dns => &[Realm::Catalog],
+            Protocol::Admin | Protocol::Peer => &[Realm::Kv, Realm::Tree, Realm::Catalog],
+        }
+    }
+
+    /// The roles that can log in with this protocol. The tenant is listed twice to double its probability.
+    pub fn roles(self) -> &'static [Role] {
+        match self {
+            Protocol::Native | Protocol::Dns | Protocol::Admin | Protocol::Peer => &[Role::Anonymous],
+            _ => &[Role::Anonymous, Role::Guest, Role::Tenant, Role::Tenant],
+        }
+    }
+
+    /// Returns a client for a connection to `node`. `key` is the directory key of the removed member.
+    pub fn client(self, role: Role, node: u8, key: &Arc<DirKey>) -> Box<dyn RandomClient> {
+        let account = role.account();
+        match self {
+            Protocol::Native => Box::new(native::NativeClient::new(account)),
+            Protocol::Zk => Box::new(zk::ZkClient::new(account)),
+            Protocol::Etcd => Box::new(etcd::EtcdClient::new(account)),
+            Protocol::Gateway => Box::new(etcd::GatewayClient::new(account)),
+            Protocol::Consul => Box::new(consul::ConsulClient::new(account)),
+            Protocol::Dns => Box::new(dns::DnsClient::default()),
+            Protocol::Admin => Box::new(admin::AdminClient::new(admin_calls())),
+            Protocol::Peer => Box::new(RemovedMember {
+                node: NodeId(node),
+                key: key.clone(),
+                query: PeerQuery::Members,
+                input: Vec::new(),
+                counts: ResponseCounts::default(),
+            }),
+        }
+    }
+}
+
+/// All requests of the admin port.
+fn admin_calls() -> Vec<String> {
+    let data = StateView::page_names().map(|name| format!("GET /data/{name}"));
+    let commands = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
+    ENDPOINTS
+        .iter()
+        .map(|call| call.name.to_owned())
+        .chain(data)
+        .chain(commands)
+        .chain(["GET /".into()])
+        .collect()
+}
+
+/// A removed member, which still has its key, its certificate and the cluster's secret. It makes one request per connection.
+struct RemovedMember {
+    node: NodeId,
+    key: Arc<DirKey>,
+    query: PeerQuery,
+    input: Vec<u8>,
+    counts: ResponseCounts,
+}
+
+impl RandomClient for RemovedMember {
+    fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
+        let name = rng.pick(&self.call_names()).clone();
+        let command = name.strip_prefix("order ").map(|call| admin::fill_arguments(call, rng, dict));
+        self.query = PeerQuery::Page(
+            command.map_or(name.clone(), |(method, target)| format!("order {method} {target}")),
+        );
+        out.extend(self.query.encode());
+        name
+    }
+
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, _: &mut Vec<u8>) -> Result<(), String> {
+        self.input.extend_from_slice(bytes);
+        if let Some(nonce) = self.input.strip_prefix(CHALLENGE_PREFIX).and_then(|rest| rest.first_chunk()) {
+            let secrets = Secrets::new(fixture::settings().peer_secret.as_bytes(), false)?;
+            out.extend(self.query.challenge_response(self.node, nonce, Some(&secrets), Some(&self.key)));
+            self.input.clear();
+        } else if let Ok(Some(response)) = decode_response(&self.input) {
+            self.counts.record(!response.starts_with(br#"{"error""#));
+            self.input.clear();
+        }
+        Ok(())
+    }
+
+    fn call_names(&self) -> Vec<String> {
+        let commands = ENDPOINTS
+            .iter()
+            .filter(|call| !call.name.starts_with("GET"))
+            .map(|call| format!("order {}", call.name));
+        commands
+            .chain(["node", "trace last", "hour batch disk", "connections requests"].map(String::from))
+            .collect()
+    }
+
+    fn response_counts(&self) -> ResponseCounts {
+        self.counts
+    }
+}

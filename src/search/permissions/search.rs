@@ -1,0 +1,212 @@
+//! The main loop of the permission search. In each round, the generated clients send requests, and then the owner checks the
+//! state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use quorate_base::Rng;
+use quorate_pipeline::peer::DirKey;
+
+use super::MEMBERS;
+use super::connection::{CloseMode, Connection, Plan};
+use super::coverage::Coverage;
+use super::expiry::ExpiringKey;
+use super::fixture::Role;
+use super::owner::Owner;
+use super::protocols::Protocol;
+use super::secrets::Scanner;
+use super::state::{Realm, State};
+use crate::cluster::{Cluster, INITIAL_NODES};
+
+/// How long the clients send requests between two checks.
+const ROUND_DURATION: Duration = Duration::from_secs(1);
+
+/// The number of connections that send requests at the same time.
+const CONNECTIONS: usize = 24;
+
+/// Only clients without permissions send this text, so it must never become the value of a key.
+const INTRUDER: &str = "intruder";
+
+pub struct Search<'a> {
+    pub owner: Owner<'a>,
+    pub coverage: &'a mut Coverage,
+    rng: Rng,
+    /// The protocols to pick from, each repeated according to its weight.
+    protocols: Vec<Protocol>,
+    /// The scanners for clients without permissions, and for the tenant.
+    scanners: [Scanner; 2],
+    removed_key: Arc<DirKey>,
+    state: State,
+    expiring: Vec<ExpiringKey>,
+    active: Vec<Connection>,
+    /// Connections that have sent all their requests and wait for events.
+    watching: Vec<Connection>,
+    rounds: u16,
+    /// A member was restarted, which may cause elections.
+    has_restarted: bool,
+}
+
+impl<'a> Search<'a> {
+    /// Sets up a new cluster. An empty `selected_protocols` means all protocols.
+    pub fn new(
+        cluster: &'a mut dyn Cluster,
+        coverage: &'a mut Coverage,
+        seed: u64,
+        selected_protocols: &[Protocol],
+    ) -> Result<Search<'a>, String> {
+        let removed_key = cluster.dir_key(INITIAL_NODES)?;
+        let mut protocols = Vec::new();
+        for &protocol in
+            if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols }
+        {
+            if protocol != Protocol::Admin || !cluster.is_simulated() {
+                protocols.extend(vec![protocol; protocol.weight()]);
+                let names =
+                    MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_key).call_names());
+                coverage.all_calls.insert(protocol, names.into_iter().flatten().collect());
+            }
+        }
+        if protocols.is_empty() {
+            return Err("a simulated cluster has no admin port; pass --server".into());
+        }
+        let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
+        owner.set_up()?;
+        owner.trigger_watches(0)?;
+        // The members register themselves in the catalog and the tree.
+        owner.cluster.wait(2 * ROUND_DURATION)?;
+        let expiring = [Realm::Kv, Realm::Catalog, Realm::Tree]
+            .map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
+        let expiring = expiring.into_iter().collect::<Result<_, _>>()?;
+        let state = State::read(&mut owner)?;
+        coverage.protected_objects = state.protected().len();
+        Ok(Search {
+            owner,
+            coverage,
+            rng,
+            protocols,
+            scanners: [Role::Guest, Role::Tenant].map(Scanner::new),
+            removed_key,
+            state,
+            expiring,
+            active: Vec::new(),
+            watching: Vec::new(),
+            rounds: 0,
+            has_restarted: false,
+        })
+    }
+
+    pub fn run_round(&mut self) -> Result<(), String> {
+        // Use longer rounds with real processes, because their checks take longer.
+        self.send_for(if self.owner.cluster.is_simulated() { ROUND_DURATION } else { 2 * ROUND_DURATION })?;
+        self.rounds = self.rounds.wrapping_add(1);
+        self.owner.trigger_watches(self.rounds)?;
+        self.check()?;
+        for mut connection in std::mem::take(&mut self.watching) {
+            self.read(&mut connection)?;
+            self.close(connection);
+        }
+        Ok(())
+    }
+
+    /// Kills and restarts a member while the clients keep sending requests.
+    pub fn restart(&mut self) -> Result<(), String> {
+        let node = *self.rng.pick(&MEMBERS);
+        self.owner.cluster.kill(node);
+        self.send_for(ROUND_DURATION / 4)?;
+        self.has_restarted = true;
+        self.coverage.restarts += 1;
+        self.owner.cluster.start(node)
+    }
+
+    /// Closes all connections, checks the state once more, and returns the digest on which all members agree.
+    pub fn finish(mut self) -> Result<u128, String> {
+        self.active.append(&mut self.watching);
+        std::mem::take(&mut self.active).into_iter().for_each(|connection| self.close(connection));
+        self.owner.cluster.wait(ROUND_DURATION / 4)?;
+        self.check()?;
+        let digests = self.owner.cluster.digests(&MEMBERS)?;
+        match digests.iter().all(|digest| *digest == digests[0]) {
+            true => Ok(digests[0]),
+            false => Err(format!("the members have different digests: {digests:032x?}")),
+        }
+    }
+
+    fn send_for(&mut self, duration: Duration) -> Result<(), String> {
+        let deadline = self.owner.cluster.now() + duration;
+        while self.owner.cluster.now() < deadline {
+            while self.active.len() < CONNECTIONS {
+                let plan = self.random_plan();
+                self.open(plan);
+            }
+            for mut connection in std::mem::take(&mut self.active) {
+                if self.read(&mut connection)? && connection.write(self.owner.cluster) {
+                    self.active.push(connection);
+                } else if connection.close_mode == CloseMode::Watch {
+                    self.watching.push(connection);
+                } else {
+                    self.retry(&connection.plan);
+                    self.close(connection);
+                }
+            }
+            self.owner.cluster.wait(Duration::from_micros(self.rng.between(100, 3000)))?;
+        }
+        Ok(())
+    }
+
+    fn random_plan(&mut self) -> Plan {
+        let rng = &mut self.rng;
+        let protocol = *rng.pick(&self.protocols);
+        let role = *rng.pick(protocol.roles());
+        let mut dict = self.state.random_dictionary(*rng.pick(protocol.realms()), &self.scanners[0], rng);
+        dict.texts.retain(|text| text != INTRUDER.as_bytes());
+        dict.texts.extend((role != Role::Tenant && rng.chance(0.5)).then(|| INTRUDER.as_bytes().to_vec()));
+        Plan { protocol, role, node: *rng.pick(&MEMBERS), dict, seed: rng.next_u64() }
+    }
+
+    /// Sometimes repeats a connection's requests at the next member.
+    fn retry(&mut self, plan: &Plan) {
+        if self.rng.chance(0.15) {
+            self.coverage.retries += 1;
+            self.open(Plan { node: MEMBERS[usize::from(plan.node) % MEMBERS.len()], ..plan.clone() });
+        }
+    }
+
+    fn open(&mut self, plan: Plan) {
+        let client = plan.protocol.client(plan.role, plan.node, &self.removed_key);
+        self.active.push(Connection::open(self.owner.cluster, plan, client));
+    }
+
+    fn read(&mut self, connection: &mut Connection) -> Result<bool, String> {
+        connection.read(self.owner.cluster, &self.scanners[usize::from(connection.plan.role == Role::Tenant)])
+    }
+
+    fn close(&mut self, connection: Connection) {
+        self.owner.cluster.close(connection.conn);
+        self.coverage.record(connection);
+    }
+
+    fn check(&mut self) -> Result<(), String> {
+        let time = self.owner.cluster.now();
+        let state = State::read(&mut self.owner)?;
+        state.compare(&self.state)?;
+        if let Some(key) = state.key_with_value(INTRUDER) {
+            return Err(format!("a client without rights has written {key}"));
+        }
+        if state.term != self.state.term {
+            if self.owner.cluster.is_simulated() && !self.has_restarted {
+                return Err("the clients have caused an election".into());
+            }
+            self.expiring.iter_mut().for_each(|expiring| expiring.restart(self.owner.cluster.now()));
+        }
+        for expiring in &mut self.expiring {
+            if expiring.has_expired(&state, time)? {
+                self.coverage.expiries += 1;
+                *expiring = ExpiringKey::new(&mut self.owner, expiring.realm(), self.rng.next_u64())?;
+            }
+        }
+        self.coverage.comparisons += 1;
+        self.state = state;
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! The planted secrets, and the scanner that finds them in responses.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_wire::protobuf::put_varint;
+use regex::bytes::Regex;
+
+use super::fixture::{self, Role};
+
+/// A scanner keeps this many bytes of earlier input, so that it finds a secret that arrives in two parts.
+const OVERLAP: usize = 160;
+
+/// No generated client may receive a text that starts with this.
+pub const SECRET: &str = "5ec2e75ec2e7";
+
+/// Only the tenant may receive a text that starts with this.
+pub const TENANT_SECRET: &str = "5ba2ed5ba2ed";
+
+/// Finds the secrets that one role must not receive.
+pub struct Scanner(Regex);
+
+impl Scanner {
+    pub fn new(role: Role) -> Scanner {
+        let lease = fixture::HIDDEN_LEASE;
+        let mut varint = Vec::new();
+        put_varint(&mut varint, lease);
+        let mut texts = vec![SECRET.into(), lease.to_string(), fixture::SUPER_DIGEST.into()];
+        // The bcrypt hashes of all users start with the same salt.
+        texts.push(fixture::password_hash("")[..28].into());
+        texts.push(fixture::digest(&Role::Owner.account()));
+        if role != Role::Tenant {
+            texts.push(TENANT_SECRET.into());
+        }
+        let numbers = [varint, lease.to_le_bytes().into(), lease.to_be_bytes().into()];
+        let encoded =
+            texts.into_iter().map(String::into_bytes).chain(numbers).flat_map(|secret| encodings(&secret));
+        let literal = |bytes: Vec<u8>| bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect::<String>();
+        let pattern = format!("(?-u){}", encoded.map(literal).collect::<Vec<_>>().join("|"));
+        Scanner(Regex::new(&pattern).expect("a list of literals is a valid pattern"))
+    }
+
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        self.0.is_match(bytes)
+    }
+
+    /// Returns an error with the surrounding text if `input` contains a secret. Otherwise keeps only the last `OVERLAP` bytes of
+    /// `input`, for the next scan.
+    pub fn scan(&self, input: &mut Vec<u8>) -> Result<(), String> {
+        if let Some(hit) = self.0.find(input) {
+            let context = hit.start().saturating_sub(60)..input.len().min(hit.end() + 40);
+            return Err(input[context].escape_ascii().to_string());
+        }
+        input.drain(..input.len().saturating_sub(OVERLAP));
+        Ok(())
+    }
+}
+
+/// Returns a secret verbatim, in hexadecimal, and in base64 at each of the three alignments.
+fn encodings(secret: &[u8]) -> Vec<Vec<u8>> {
+    let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+    let base64 = (0..3).map(|skip| BASE64_STANDARD.encode(secret[skip..].as_chunks::<3>().0.as_flattened()));
+    base64.chain([hex.to_uppercase(), hex]).map(String::into_bytes).chain([secret.to_vec()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_is_found_in_base64_at_every_offset_and_across_reads() {
+        let scanner = Scanner::new(Role::Tenant);
+        for offset in 300..303 {
+            let text = BASE64_STANDARD.encode("x".repeat(offset) + SECRET + "more");
+            let mut input = Vec::new();
+            let hit = text.bytes().any(|byte| {
+                input.push(byte);
+                scanner.scan(&mut input).is_err()
+            });
+            assert!(hit, "offset {offset}");
+        }
+        assert!(!scanner.matches(TENANT_SECRET.as_bytes()));
+        assert!(Scanner::new(Role::Guest).matches(TENANT_SECRET.as_bytes()));
+    }
+}

@@ -1,0 +1,144 @@
+//! Generates random native requests. Clients compete for a few hot keys. They also fill and delete whole folders (sets of keys
+//! with a common prefix) in single requests.
+
+use quorate_base::Rng;
+use quorate_realms::kv::model::generator::OpGenerator;
+use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Op, Put, Query, Range, Write, flag};
+
+/// Workload parameters shared by all clients of a world.
+#[derive(Clone, Debug)]
+pub struct Workload {
+    /// The maximum number of puts in one request that fills a folder. 0 disables folders.
+    pub bulk_max: u64,
+    /// The maximum size of a command in bytes.
+    pub command_bytes_max: usize,
+    /// The probability of a maximum-size value.
+    pub large_value_chance: f64,
+    /// Chance that writes belong to a session of exactly-once requests.
+    pub session_chance: f64,
+    /// The maximum number of pending requests per client.
+    pub pipeline_depth: usize,
+}
+
+/// The request generator of one client.
+pub struct NativeGenerator<'a> {
+    pub rng: &'a mut Rng,
+    pub workload: &'a Workload,
+    pub compacted: u64,
+    pub revision: u64,
+    /// The leases granted to this client.
+    pub leases: &'a [u64],
+}
+
+pub enum NativeAction {
+    Write(Write),
+    /// A query, and whether it is linearizable.
+    Read(Query, bool),
+    Watch(HistoryQuery),
+    Unwatch,
+    KeepAlive(u64),
+    Ping,
+}
+
+/// A key that sorts after all hot keys.
+pub const HOT_KEYS_END: &[u8] = b"m";
+const FOLDER_COUNT: u64 = 4;
+
+fn folder_range(n: u64) -> (Vec<u8>, Vec<u8>) {
+    (format!("n{n}/").into_bytes(), format!("n{n}0").into_bytes())
+}
+
+impl NativeGenerator<'_> {
+    fn op_generator(&mut self) -> OpGenerator<'_> {
+        let (compacted, revision) = (self.compacted, self.revision);
+        OpGenerator { rng: self.rng, compacted, revision, open_end: HOT_KEYS_END, leases: self.leases }
+    }
+
+    fn random_op(&mut self) -> Op {
+        match self.rng.below(20) {
+            0..10 => Op::Put(self.op_generator().put()),
+            10..13 => Op::Delete(self.op_generator().delete()),
+            _ => Op::Txn(self.op_generator().txn()),
+        }
+    }
+
+    /// Generates a random request. `unique_id` must be unique in the run.
+    pub fn generate(&mut self, unique_id: u64) -> NativeAction {
+        let bulk = if self.workload.bulk_max > 0 { 1 } else { 0 };
+        match self.rng.below(100) {
+            0..30 => NativeAction::Write(Write { ops: vec![self.random_op()] }),
+            30..38 => NativeAction::Write(Write {
+                ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect(),
+            }),
+            38..42 if bulk > 0 => NativeAction::Write(self.bulk_put()),
+            42..45 if bulk > 0 => {
+                let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
+                let flags = if self.rng.chance(0.3) { flag::PREV_KV } else { 0 };
+                NativeAction::Write(Write { ops: vec![Op::Delete(Delete { key, end, flags })] })
+            }
+            45..48 if self.rng.chance(self.workload.large_value_chance) => {
+                let value = vec![unique_id as u8; self.workload.command_bytes_max];
+                NativeAction::Write(Write {
+                    ops: vec![Op::Put(Put { key: b"large".into(), value, ..Put::default() })],
+                })
+            }
+            48..52 => {
+                let grant = Grant { lease: unique_id, ttl_s: self.rng.below(5) };
+                NativeAction::Write(Write { ops: vec![Op::Grant(grant)] })
+            }
+            52..54 if !self.leases.is_empty() => {
+                NativeAction::Write(Write { ops: vec![Op::Revoke { lease: *self.rng.pick(self.leases) }] })
+            }
+            54..56 => {
+                let revision = self.rng.between(self.compacted, self.revision);
+                NativeAction::Write(Write { ops: vec![Op::Compact { revision }] })
+            }
+            56..74 => NativeAction::Read(Query::Range(self.op_generator().range()), self.rng.chance(0.5)),
+            74..78 if bulk > 0 => {
+                let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
+                let revision = if self.rng.chance(0.7) { 0 } else { self.revision };
+                let flags = if self.rng.chance(0.3) { flag::DESCEND } else { 0 };
+                let range = Range { key, end, revision, flags, ..Range::default() };
+                NativeAction::Read(Query::Range(range), self.rng.chance(0.5))
+            }
+            78..82 if !self.leases.is_empty() => {
+                let lease = *self.rng.pick(self.leases);
+                NativeAction::Read(Query::Lease { lease, keys: self.rng.chance(0.5), from: vec![] }, true)
+            }
+            82..90 => {
+                let (key, end) = match self.rng.below(4) {
+                    0 => (vec![0], vec![0]),
+                    1 => folder_range(self.rng.below(FOLDER_COUNT)),
+                    2 => (self.op_generator().key(), vec![]),
+                    _ => (b"k".to_vec(), HOT_KEYS_END.to_vec()),
+                };
+                let revision = match self.rng.below(3) {
+                    0 => 0,
+                    1 => self.revision + self.rng.below(3),
+                    _ => self.rng.between(self.compacted.max(1), self.revision.max(1)),
+                };
+                let flags = if self.rng.chance(0.3) { flag::PREV_KV } else { 0 };
+                NativeAction::Watch(HistoryQuery { key, end, revision, sub_revision: 0, flags })
+            }
+            90..92 => NativeAction::Unwatch,
+            92..97 if !self.leases.is_empty() => NativeAction::KeepAlive(*self.rng.pick(self.leases)),
+            _ => NativeAction::Ping,
+        }
+    }
+
+    /// Puts many keys in one request, sometimes with a lease.
+    fn bulk_put(&mut self) -> Write {
+        let (folder, _) = folder_range(self.rng.below(FOLDER_COUNT));
+        let count = self.rng.between(1, self.workload.bulk_max);
+        let first = self.rng.below(2_000);
+        let lease =
+            if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
+        let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
+        let size = self.rng.below(20) as usize;
+        let put = |n: u64| {
+            let key = [&folder[..], format!("{:04}", first + n).as_bytes()].concat();
+            Op::Put(Put { key, value: vec![n as u8; size], lease, flags })
+        };
+        Write { ops: (0..count).map(put).collect() }
+    }
+}

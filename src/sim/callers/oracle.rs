@@ -1,0 +1,487 @@
+//! Replays the committed log on simple models, without slices, stages or snapshots, to compute the expected result of every write
+//! and read.
+//!
+//! The oracle takes each batch from the first node that applies it, so it is never behind a node that responds.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use quorate_base::checksum::hash128;
+use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
+use quorate_journal::{Batch, flag};
+use quorate_realms::core;
+use quorate_realms::kv::model::{Model, ModelRecord, OpResult, decode};
+use quorate_realms::kv::ops::{self, GuardedPut, Op, Query, Range, Write};
+use quorate_realms::reply::{Reply, Status};
+use quorate_realms::{ApplyContext, tree};
+use quorate_state::{Command, RealmId};
+use rkyv::rancor::Failure;
+
+pub type Verdict<T = ()> = Result<T, String>;
+
+/// The expected result of a write.
+struct ExpectedWrite {
+    write: Write,
+    /// Each operation's result and the revision after it.
+    results: Vec<(OpResult, u64)>,
+}
+
+/// A session of exactly-once requests.
+struct Session {
+    window: u64,
+    opened_at: Nanos,
+    ttl: Nanos,
+    /// The last request in each slot of the window.
+    slots: BTreeMap<u64, u64>,
+    max_request: u64,
+}
+
+pub struct ModelOracle {
+    next_index: Index,
+    pub model: Model,
+    pub tree: tree::model::Model,
+    origins: BTreeMap<Origin, u64>,
+    /// Each node's boot counts that have appeared in the log, with the current one last.
+    boots: BTreeMap<NodeId, Vec<BootCount>>,
+    sessions: BTreeMap<u64, Session>,
+    /// The number of sessions opened so far.
+    session_count: u64,
+    /// Results by command hash. Native clients send the same bytes twice only as a retry.
+    outcomes: BTreeMap<u128, Vec<ExpectedWrite>>,
+    /// How often etcd clients have sent each write. Their writes are not unique.
+    pub send_counts: BTreeMap<u128, u64>,
+    /// When each lease was granted and last renewed. The second time is 0 before the first renewal.
+    leases: BTreeMap<u64, (Nanos, Nanos)>,
+    /// The number of renewals of each lease, including ended leases.
+    renewals: BTreeMap<u64, u64>,
+    /// When the last epoch began, in cluster time.
+    epoch_start: Nanos,
+    /// The number of expired leases and sessions.
+    pub expired: u64,
+}
+
+impl ModelOracle {
+    pub fn new() -> ModelOracle {
+        ModelOracle {
+            next_index: Index(1),
+            model: Model { keeps_history: true, level: 2, ..Model::new() },
+            tree: tree::model::Model::default(),
+            origins: BTreeMap::new(),
+            boots: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            session_count: 0,
+            outcomes: BTreeMap::new(),
+            send_counts: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            renewals: BTreeMap::new(),
+            epoch_start: Nanos(0),
+            expired: 0,
+        }
+    }
+
+    /// Applies a batch to the models, unless another node has already supplied it.
+    pub fn apply_batch(&mut self, batch: &Batch) -> Verdict {
+        let header = batch.header();
+        if header.index < self.next_index {
+            return Ok(());
+        }
+        if header.index > self.next_index {
+            return Err(format!(
+                "10: batch {} is applied, but no node has applied {}",
+                header.index, self.next_index
+            ));
+        }
+        self.next_index = header.index.next();
+        if batch.has_flag(flag::EPOCH_START) {
+            self.epoch_start = header.ticks;
+        }
+        for command in Command::decode_all(batch.body()) {
+            if self.admits(&command) {
+                match RealmId::from_byte(command.envelope.realm) {
+                    Some(RealmId::Core) => self.on_core(header.ticks, &command)?,
+                    Some(RealmId::Kv) => self.on_kv(header.ticks, &command)?,
+                    Some(RealmId::Tree) => {
+                        let (index, wall_ms, ticks) = (header.index, header.wall_ms, header.ticks);
+                        self.on_tree(
+                            &ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() },
+                            &command,
+                        )?;
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the command is applied. Its sequence number must be its origin's next, and no later boot of its node may have
+    /// written.
+    fn admits(&mut self, command: &Command<'_>) -> bool {
+        let (origin, sequence) = (command.envelope.origin, command.envelope.sequence);
+        if origin == Origin::default() {
+            return true;
+        }
+        if let Some(last) = self.origins.get_mut(&origin) {
+            let is_next = sequence == *last + 1;
+            *last += u64::from(is_next);
+            return is_next;
+        }
+        let boots = self.boots.entry(origin.node()).or_default();
+        let is_current = boots.last() == Some(&origin.boot());
+        if sequence != 1 || !is_current && boots.contains(&origin.boot()) {
+            return false;
+        }
+        if !is_current {
+            boots.push(origin.boot());
+            self.origins.retain(|other, _| other.node() != origin.node());
+        }
+        self.origins.insert(origin, 1);
+        true
+    }
+
+    fn on_core(&mut self, now: Nanos, command: &Command<'_>) -> Verdict {
+        let payload = command.payload;
+        let id = payload.try_into().map_or(0, u64::from_le_bytes);
+        match command.envelope.kind {
+            core::OPEN_SESSION => {
+                let Some(open) = core::OpenSession::decode(payload) else { return Ok(()) };
+                self.session_count += 1;
+                let ttl = Nanos::from_millis(open.ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX).into());
+                let window = open.window.clamp(1, core::WINDOW_MAX).into();
+                let session = Session { window, opened_at: now, ttl, slots: BTreeMap::new(), max_request: 0 };
+                self.sessions.insert(self.session_count, session);
+            }
+            core::CLOSE_SESSION => drop(self.sessions.remove(&id)),
+            core::EXPIRE => {
+                if let Some(session) = self.sessions.remove(&id) {
+                    self.check_expiry(&format!("session {id}"), session.opened_at, session.ttl, now)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_kv(&mut self, now: Nanos, command: &Command<'_>) -> Verdict {
+        match command.envelope.kind {
+            ops::WRITE | ops::UPDATE => self.on_write(now, command),
+            ops::EXPIRE => {
+                let (words, _) = command.payload.as_chunks::<8>();
+                let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
+                let (lease, seen_renewal) = (words.next().unwrap_or(0), words.next());
+                let Some(ttl) = self.model.leases.get(&lease).copied() else { return Ok(()) };
+                let (granted, renewed) = self.leases.get(&lease).copied().unwrap_or_default();
+                if seen_renewal.is_some_and(|seen_renewal| seen_renewal != renewed.0) {
+                    return Ok(()); // The lease was renewed after the expiry was proposed.
+                }
+                self.leases.remove(&lease);
+                self.model.revoke_lease(lease);
+                self.check_expiry(
+                    &format!("lease {lease}"),
+                    granted.max(renewed),
+                    Nanos(ttl * 1_000_000_000),
+                    now,
+                )
+            }
+            ops::RENEW => {
+                for renewal in command.payload.as_chunks::<16>().0 {
+                    let lease = renewal.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
+                    if let Some(entry) = self.leases.get_mut(&lease) {
+                        entry.1 = now;
+                        *self.renewals.entry(lease).or_default() += 1;
+                    }
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the number of committed renewals of a lease.
+    pub fn renewals(&self, lease: u64) -> u64 {
+        self.renewals.get(&lease).copied().unwrap_or(0)
+    }
+
+    fn on_tree(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Verdict {
+        let expiring = match (command.envelope.kind, command.payload.try_into()) {
+            (tree::ops::kind::EXPIRE_SESSION, Ok(id)) => {
+                let id = u64::from_be_bytes(id);
+                self.tree.sessions.get(&id).copied().map(|session| (id, session))
+            }
+            _ => None,
+        };
+        self.tree.apply(ctx, command);
+        match expiring.filter(|(id, _)| !self.tree.sessions.contains_key(id)) {
+            Some((id, session)) => {
+                let timeout = Nanos::from_millis(session.timeout_ms.into());
+                self.check_expiry(
+                    &format!("ZooKeeper session {id:x}"),
+                    session.handshake_at,
+                    timeout,
+                    ctx.ticks,
+                )
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Invariant 24: an expiry comes at least one TTL after both `since` and the start of the epoch, in cluster time.
+    fn check_expiry(&mut self, name: &str, since: Nanos, ttl: Nanos, now: Nanos) -> Verdict {
+        self.expired += 1;
+        let elapsed = now.since(since.max(self.epoch_start));
+        match elapsed < ttl {
+            true => Err(format!(
+                "24: {name} of {} ms ends {} ms after it, or the reign, began",
+                ttl.as_millis(),
+                elapsed.as_millis()
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn on_write(&mut self, now: Nanos, command: &Command<'_>) -> Verdict {
+        let (session, request) = (command.envelope.session, command.envelope.request);
+        if session != 0 && request != 0 {
+            let entry = self.sessions.get_mut(&session);
+            if !entry.is_some_and(|entry| entry.accept(request)) {
+                return Ok(());
+            }
+        }
+        if command.envelope.rejected_replies > 0 {
+            return Ok(()); // Rejected for lack of disk space. Only the session records the request.
+        }
+        let (payload_hash, write) = decode_write(command).ok_or("a write in the log that does not parse")?;
+        let mut results = Vec::with_capacity(write.ops.len());
+        for op in &write.ops {
+            let result = self.model.apply(op);
+            match (op, &result) {
+                (Op::Grant(grant), OpResult::Done) => drop(self.leases.insert(grant.lease, (now, Nanos(0)))),
+                (Op::Revoke { lease }, OpResult::Deleted { .. }) => drop(self.leases.remove(lease)),
+                _ => {}
+            }
+            results.push((result, self.model.revision));
+        }
+        // The leader's compactions and the etcd door's lock writes come from the server, and may be identical.
+        if command.envelope.origin == Origin::default()
+            || command.payload.windows(5).any(|part| part == b"lock/")
+        {
+            return Ok(());
+        }
+        let outcomes = self.outcomes.entry(payload_hash).or_default();
+        outcomes.push(ExpectedWrite { write, results });
+        match outcomes.len() as u64 > self.send_counts.get(&payload_hash).copied().unwrap_or(1) {
+            true => Err(format!("11: a write is in the log twice, of session {session}, request {request}")),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether the log contains the write with this hash.
+    pub fn has_applied(&self, payload_hash: u128) -> bool {
+        self.outcomes.contains_key(&payload_hash)
+    }
+
+    pub fn has_rejected(&self, payload_hash: u128) -> bool {
+        let is_rejection =
+            |outcome: &ExpectedWrite| matches!(outcome.results[..], [(OpResult::Rejected(_), _)]);
+        self.outcomes.get(&payload_hash).is_some_and(|outcomes| outcomes.iter().any(is_rejection))
+    }
+
+    /// Invariant 29: a lock is granted to the oldest remaining waiter.
+    pub fn check_lock(&self, key: &[u8], revision: u64) -> Verdict {
+        let name = &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |index| index + 1)];
+        let end = [&name[..name.len() - 1], b"0"].concat();
+        let holder =
+            self.model.records_in(name, &end, revision).into_iter().min_by_key(|rec| rec.create_revision);
+        match holder {
+            Some(holder) if holder.key == key || revision < self.model.compacted => Ok(()),
+            holder => Err(format!(
+                "29: {} has the lock at revision {revision}, it is {}'s",
+                key.escape_ascii(),
+                abbreviate(&holder)
+            )),
+        }
+    }
+
+    /// Checks the response to an etcd write. It must match the result of one of the identical writes in the log.
+    pub fn check_etcd_write(&self, payload_hash: u128, revision: u64, actual: &OpResult) -> Verdict {
+        let outcomes = self.outcomes.get(&payload_hash).map_or(&[][..], Vec::as_slice);
+        if outcomes.iter().any(|outcome| *outcome.results == [(actual.clone(), revision)]) {
+            return Ok(());
+        }
+        let candidates: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
+        let invariant = if candidates.is_empty() { 5 } else { 12 };
+        Err(format!(
+            "{invariant}: a write is answered {} at revision {revision}; by the log: {}",
+            abbreviate(actual),
+            abbreviate(&candidates)
+        ))
+    }
+
+    /// Checks the response to a native write. Returns the revision that it shows, or `None` if the session has ended.
+    pub fn check_write(
+        &self,
+        payload_hash: u128,
+        session: u64,
+        is_retry: bool,
+        body: &[u8],
+    ) -> Verdict<Option<u64>> {
+        let mut rest = body;
+        let mut reply = || Reply::decode(&mut rest);
+        let Some([outcome, ..]) = self.outcomes.get(&payload_hash).map(Vec::as_slice) else {
+            return match reply().map(|reply| reply.status) {
+                Some(Status::SessionExpired) if self.has_ended(session) => Ok(None),
+                Some(Status::DiskFull) => Ok(Some(0)),
+                status => Err(format!("5: a write is answered {status:?}, and the log does not have it")),
+            };
+        };
+        let mut last_revision = 0;
+        for (index, (op, (result, revision))) in outcome.write.ops.iter().zip(&outcome.results).enumerate() {
+            let reply = reply().ok_or("11: fewer replies than operations")?;
+            match reply.status {
+                // The write was applied, but its retry arrived after the session had ended.
+                Status::SessionExpired if is_retry && self.has_ended(session) => return Ok(None),
+                Status::ResultLost if is_retry && outcome.size() > core::RESULT_MAX => return Ok(Some(0)),
+                _ => {}
+            }
+            let (actual, actual_revision) = decode::operation(op, &reply)?;
+            if !actual.matches(result) || actual_revision != *revision {
+                return Err(format!(
+                    "12: operation {index} is answered {} at revision {actual_revision}; by the log it is {} at {revision}: {}",
+                    abbreviate(&actual),
+                    abbreviate(result),
+                    abbreviate(op)
+                ));
+            }
+            last_revision = actual_revision;
+        }
+        if rest.is_empty() { Ok(Some(last_revision)) } else { Err("11: more replies than operations".into()) }
+    }
+
+    fn has_ended(&self, session: u64) -> bool {
+        session != 0 && session <= self.session_count && !self.sessions.contains_key(&session)
+    }
+
+    pub fn has_session(&self, session: u64) -> bool {
+        (1..=self.session_count).contains(&session)
+    }
+
+    /// Checks the response to a read. Returns its revision and, for a truncated range, the key at which to continue.
+    pub fn check_read(&self, query: &Query, body: &[u8]) -> Verdict<(u64, Option<Vec<u8>>)> {
+        let reply = Reply::decode(&mut &body[..]).ok_or("a malformed answer")?;
+        let revision = reply.revision;
+        if revision > self.model.revision {
+            return Err(format!("12: a read shows revision {revision}, the log has {}", self.model.revision));
+        }
+        let mismatch =
+            |detail: String| Err(format!("12: at revision {revision} {detail}: {}", abbreviate(query)));
+        match (query, reply.status) {
+            (Query::Range(range), Status::Ok) => {
+                let (actual, next) = decode::range(&reply)?;
+                let mut page = range.clone();
+                page.revision = if range.revision == 0 { revision } else { range.revision };
+                if !next.is_empty() {
+                    let bound = if is_descending(range) { &mut page.key } else { &mut page.end };
+                    *bound = next.to_vec();
+                }
+                let mut expected = self.model.range(&page);
+                if let (OpResult::Range { is_complete, .. }, false) = (&mut expected, next.is_empty()) {
+                    *is_complete = false;
+                }
+                if actual != expected {
+                    return mismatch(format!(
+                        "a range shows {}, and not {}",
+                        abbreviate(&actual),
+                        abbreviate(&expected)
+                    ));
+                }
+                Ok((revision, (!next.is_empty()).then(|| next.to_vec())))
+            }
+            (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => {
+                Ok((revision, None))
+            }
+            (Query::Range(range), Status::FutureRevision) if range.revision > revision => {
+                Ok((revision, None))
+            }
+            (Query::Lease { lease, keys, .. }, Status::Ok) => {
+                let (header, records) =
+                    reply.body.split_first_chunk::<32>().ok_or("a lease without its head")?;
+                let next = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
+                let records = decode::parse_records(&records[..records.len() - next])?;
+                let all_records = self.model.records_in(&[0], &[0], revision);
+                let mut attached = all_records.iter().filter(|rec| rec.lease == *lease);
+                let keys_match =
+                    records.iter().all(|rec| attached.next().is_some_and(|attached| rec.key == attached.key));
+                match keys_match && (!keys || next > 0 || attached.next().is_none()) {
+                    true => Ok((revision, None)),
+                    false => mismatch(format!("a lease has {} keys that are not its own", records.len())),
+                }
+            }
+            // Clients query only leases whose grant was acknowledged, so a missing lease must have ended.
+            (Query::Lease { lease, .. }, Status::LeaseNotFound) if !self.model.leases.contains_key(lease) => {
+                Ok((revision, None))
+            }
+            (Query::Leases { .. } | Query::Totals, Status::Ok) => Ok((revision, None)),
+            (_, status) => mismatch(format!("the answer is {status:?}")),
+        }
+    }
+}
+
+/// Decodes a write from the log, with the hash of the bytes that its client sent. A guarded put was sent as a transaction.
+fn decode_write(command: &Command<'_>) -> Option<(u128, Write)> {
+    if command.envelope.kind == ops::UPDATE {
+        let write = Write { ops: vec![GuardedPut::parse(command.payload)?.to_op()] };
+        return Some((hash128(&write.encode()), write));
+    }
+    let write = rkyv::deserialize::<Write, Failure>(Write::open(command.payload)?).ok()?;
+    Some((hash128(command.payload), write))
+}
+
+fn is_descending(range: &Range) -> bool {
+    range.flags & ops::flag::DESCEND != 0 && range.sort == ops::Sort::Key
+}
+
+impl Session {
+    /// Records the request and returns true if it is new and not older than the window.
+    fn accept(&mut self, request: u64) -> bool {
+        let last = self.slots.get(&(request % self.window)).copied().unwrap_or(0);
+        let is_accepted = request > last && request + self.window > self.max_request;
+        if is_accepted {
+            self.slots.insert(request % self.window, request);
+            self.max_request = self.max_request.max(request);
+        }
+        is_accepted
+    }
+}
+
+impl ExpectedWrite {
+    /// The size of the reply in bytes.
+    fn size(&self) -> usize {
+        self.results.iter().map(|(result, _)| size(result)).sum()
+    }
+}
+
+fn size(result: &OpResult) -> usize {
+    let rec = |rec: &Rc<ModelRecord>| {
+        ops::RECORD_HEADER_BYTES + (rec.key.len() + rec.value.len()).next_multiple_of(8)
+    };
+    let header = quorate_realms::reply::HEADER_BYTES;
+    header
+        + match result {
+            OpResult::Put(previous) => previous.as_ref().map_or(0, rec),
+            OpResult::Deleted { records, .. } => 8 + records.iter().map(rec).sum::<usize>(),
+            OpResult::Range { records, .. } => 16 + records.iter().map(rec).sum::<usize>(),
+            OpResult::Txn(_, steps) => steps.iter().map(size).sum(),
+            OpResult::Rejected(_) => 0,
+            OpResult::Done => 16,
+        }
+}
+
+/// Formats a value with `Debug`, truncated to 300 characters.
+pub fn abbreviate(value: &impl std::fmt::Debug) -> String {
+    let mut text = format!("{value:?}");
+    if let Some((index, _)) = text.char_indices().nth(300) {
+        text.truncate(index);
+        text.push_str(" ...");
+    }
+    text
+}

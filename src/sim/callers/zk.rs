@@ -1,0 +1,523 @@
+//! The ZooKeeper workload of `--realms`. It sends all kinds of requests and checks each response and event against the log.
+
+use std::collections::BTreeMap;
+
+use quorate_base::checksum::hash128;
+use quorate_base::{Nanos, Rng};
+use quorate_realms::tree::acl::{AuthIdSet, Scheme};
+use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
+use quorate_realms::tree::model::{Model, WatchKind};
+use quorate_realms::tree::ops::{code, kind, op};
+use quorate_realms::tree::read::{Query, event};
+
+use super::native::SharedState;
+use super::oracle::{Verdict, abbreviate};
+use super::zk_workload::{KnownZnode, ZkAction, ZkGenerator};
+use super::{ClientConn, ProtocolClient};
+use crate::net::{address, caller_id};
+use crate::zk_session::{Frame, Session};
+
+/// The credentials that some clients use, and the resulting digest id.
+const CREDENTIALS: &[u8] = b"user:password";
+const DIGEST_ID: &[u8] = b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=";
+/// The maximum number of znodes that a client remembers.
+const KNOWN_ZNODES_MAX: usize = 300;
+
+/// A pending request. `min_zxid` is a zxid seen before it was sent, below which the response must not fall.
+enum PendingRequest {
+    Write {
+        kind: u8,
+        record: Vec<u8>,
+        min_zxid: u64,
+    },
+    Read {
+        code: i32,
+        record: Vec<u8>,
+        watch: bool,
+        min_zxid: u64,
+    },
+    PersistentWatch(Vec<u8>, bool),
+    /// Restores the watches on a new connection. Holds the last zxid seen before.
+    SetWatches(u64),
+    Other,
+}
+
+/// Identifies a watch by its kind, whether it is persistent, and its path.
+type WatchKey = (WatchKind, bool, Vec<u8>);
+
+#[derive(Clone, Copy)]
+struct WatchCursor {
+    /// The index of the watch's next event in the model.
+    next_event: usize,
+    /// The znode did not exist when the watch was set.
+    was_missing: bool,
+}
+
+pub struct ZkClient {
+    conn: ClientConn,
+    ids: AuthIdSet,
+    has_credentials: bool,
+    session: Session<PendingRequest>,
+    watches: BTreeMap<WatchKey, WatchCursor>,
+    /// Events received for changes that happened while the client was disconnected.
+    catch_up_events: Vec<(u8, Vec<u8>)>,
+    known_znodes: Vec<KnownZnode>,
+}
+
+impl ZkClient {
+    pub fn new(client_id: usize, mut rng: Rng) -> ZkClient {
+        let (mut ids, has_credentials) = (AuthIdSet::default(), rng.chance(0.5));
+        ids.add(Scheme::Ip, address(caller_id(client_id)).ip().to_string().as_bytes());
+        if has_credentials {
+            ids.add(Scheme::Digest, DIGEST_ID);
+        }
+        let timeout_ms = rng.between(1_000, 4_000) as i32;
+        ZkClient {
+            conn: ClientConn::new(client_id, rng),
+            ids,
+            has_credentials,
+            session: Session::new(timeout_ms),
+            watches: BTreeMap::new(),
+            catch_up_events: Vec::new(),
+            known_znodes: Vec::new(),
+        }
+    }
+
+    fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], pending: PendingRequest) {
+        if self.session.pending.is_empty() {
+            self.conn.waiting_since = now;
+        }
+        self.session.send(now, out, code, record, pending);
+    }
+
+    /// Abandons the session. The next connection opens a new one.
+    fn abandon_session(&mut self) {
+        self.session.abandon();
+        self.watches.clear();
+    }
+
+    fn random_action(&mut self, shared: &SharedState) -> ZkAction {
+        let workload = &shared.workload;
+        let bulk_max = if workload.bulk_max == 0 { 20 } else { workload.bulk_max };
+        let large_data = (workload.large_value_chance, workload.command_bytes_max / 2);
+        ZkGenerator {
+            rng: &mut self.conn.rng,
+            client_id: self.conn.client_id,
+            known_znodes: &self.known_znodes,
+            bulk_max,
+            large_data,
+        }
+        .generate()
+    }
+
+    fn send_random_request(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>) {
+        let min_zxid = shared.acked_zxid;
+        match self.random_action(shared) {
+            ZkAction::Write(_, record) if record.len() + 400 > shared.workload.command_bytes_max => {}
+            ZkAction::Write(code, record) => {
+                let pending = PendingRequest::Write { kind: code as u8, record: record.clone(), min_zxid };
+                self.send(now, out, code, &record, pending);
+            }
+            ZkAction::Read(code, record, watch) => {
+                let pending = PendingRequest::Read {
+                    code,
+                    record: record.clone(),
+                    watch,
+                    min_zxid: self.session.last_zxid,
+                };
+                self.send(now, out, code, &record, pending);
+            }
+            // With other requests pending, it would be unclear which changes precede the watch.
+            ZkAction::PersistentWatch(path, is_recursive)
+                if self.session.pending.is_empty() && self.watches.len() < 20 =>
+            {
+                let mut record = Vec::new();
+                record.put_bytes(&path);
+                record.put_i32(is_recursive.into());
+                self.send(
+                    now,
+                    out,
+                    op::ADD_WATCH,
+                    &record,
+                    PendingRequest::PersistentWatch(path, is_recursive),
+                );
+            }
+            ZkAction::Sync | ZkAction::PersistentWatch(..) => {
+                let mut record = Vec::new();
+                record.put_bytes(b"/a");
+                let pending =
+                    PendingRequest::Read { code: op::SYNC, record: record.clone(), watch: false, min_zxid };
+                self.send(now, out, op::SYNC, &record, pending);
+            }
+            ZkAction::CloseSession => {
+                let pending =
+                    PendingRequest::Write { kind: kind::CLOSE_SESSION, record: Vec::new(), min_zxid };
+                self.send(now, out, op::CLOSE_SESSION, &[], pending);
+            }
+        }
+    }
+
+    /// Whether a pending request must complete before the client sends another.
+    fn is_busy(&self) -> bool {
+        let is_blocking = |pending: &PendingRequest| {
+            matches!(
+                pending,
+                PendingRequest::PersistentWatch(..) | PendingRequest::Write { kind: kind::CLOSE_SESSION, .. }
+            )
+        };
+        self.session.pending.iter().any(|(_, pending)| is_blocking(pending))
+    }
+
+    fn watches_in(
+        &self,
+        &(watch_kind, is_persistent, was_missing): &(WatchKind, bool, bool),
+    ) -> impl Iterator<Item = (&WatchKey, &WatchCursor)> {
+        let is_match = move |(watch, cursor): &(&WatchKey, &WatchCursor)| {
+            (watch.0, watch.1) == (watch_kind, is_persistent)
+                && (is_persistent || cursor.was_missing == was_missing)
+        };
+        self.watches.iter().filter(is_match)
+    }
+
+    fn process_frames(&mut self, now: Nanos, shared: &mut SharedState) -> Verdict {
+        while !self.conn.should_close
+            && let Some(frame) =
+                self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
+        {
+            match frame {
+                Frame::Connected => self.conn.is_ready = true,
+                Frame::Expired => {
+                    self.conn.should_close = true;
+                    self.abandon_session();
+                }
+                Frame::Event { zxid: -1, event_type, path } => {
+                    shared.stats.tree_events += 1;
+                    self.catch_up_events.push((event_type, path));
+                }
+                Frame::Event { zxid, event_type, path } => {
+                    shared.stats.tree_events += 1;
+                    shared.acked_zxid = shared.acked_zxid.max(zxid as u64);
+                    self.on_event(zxid as u64, event_type, &path, &shared.oracle.tree)?;
+                }
+                Frame::Response { request, zxid, err, reply } => {
+                    self.conn.waiting_since = now;
+                    shared.stats.tree_replies += 1;
+                    self.on_response(request, zxid, err, &reply, shared)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn on_response(
+        &mut self,
+        pending: PendingRequest,
+        zxid: i64,
+        err: i32,
+        reply: &[u8],
+        shared: &mut SharedState,
+    ) -> Verdict {
+        let Some(zxid) = u64::try_from(zxid).ok().filter(|zxid| *zxid > 0) else { return Ok(()) };
+        let tree = &shared.oracle.tree;
+        if zxid > tree.zxid {
+            return Err(format!("13: a response has zxid {zxid}, but the log ends at {}", tree.zxid));
+        }
+        if let PendingRequest::SetWatches(last_zxid) = pending {
+            self.on_watches_restored(last_zxid, zxid, tree)?;
+        }
+        self.check_events_delivered(zxid, tree)?;
+        self.on_reply(zxid, err, pending, reply, tree)?;
+        shared.acked_zxid = shared.acked_zxid.max(zxid);
+        Ok(())
+    }
+
+    fn on_reply(
+        &mut self,
+        zxid: u64,
+        err: i32,
+        pending: PendingRequest,
+        reply: &[u8],
+        tree: &Model,
+    ) -> Verdict {
+        let next_event_index = |watch_kind, path: &[u8]| {
+            tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid)
+        };
+        match pending {
+            PendingRequest::Write { kind, record, min_zxid } => {
+                let matching = tree.outcomes.get(&zxid).filter(|outcome| {
+                    let is_same_record = outcome.record_hash.is_none_or(|logged| logged == hash128(&record));
+                    is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
+                });
+                // A precheck answers a write that changes nothing, like a linearizable read.
+                if matching.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
+                    && zxid >= min_zxid
+                    && kind != kind::CLOSE_SESSION
+                {
+                    let payload = [self.ids.bytes(), &record].concat();
+                    if tree
+                        .reply_without_change(kind, &payload, zxid)
+                        .is_some_and(|expected| expected == reply)
+                    {
+                        return Ok(());
+                    }
+                }
+                let outcome = matching.ok_or_else(|| {
+                    format!("5: a write of kind {kind} is answered at zxid {zxid}, and the log does not have it there")
+                })?;
+                if outcome.reply != reply || zxid <= min_zxid {
+                    return Err(format!(
+                        "12: a write of kind {kind} at zxid {zxid} is answered {}; by the log it is {}; {min_zxid} had been \
+                         shown before it was asked",
+                        abbreviate(&reply.escape_ascii().to_string()),
+                        abbreviate(&outcome.reply.escape_ascii().to_string())
+                    ));
+                }
+                if kind == kind::CLOSE_SESSION {
+                    self.abandon_session();
+                    self.conn.should_close = true;
+                } else if matches!(i32::from(kind), op::CREATE | op::CREATE2) && err == code::OK {
+                    let path = Reader::new(&reply[4..]).bytes().ok().flatten().unwrap_or_default();
+                    self.remember(path, 0);
+                }
+            }
+            PendingRequest::Read { code, record, watch, min_zxid } => {
+                let mut query = Vec::new();
+                Query { session: self.session.id, ids: self.ids.bytes(), opcode: code, record: &record }
+                    .write(&mut query);
+                let expected = tree.read(&query, zxid);
+                if expected != reply || zxid < min_zxid {
+                    return Err(format!(
+                        "12: operation {code} of {} is answered {} at zxid {zxid}; by the log it is {}; {min_zxid} had been \
+                         shown before it was asked",
+                        record.escape_ascii(),
+                        abbreviate(&reply.escape_ascii().to_string()),
+                        abbreviate(&expected.escape_ascii().to_string())
+                    ));
+                }
+                let path = Reader::new(&record).bytes().ok().flatten().unwrap_or_default();
+                let watch_kind = match code {
+                    op::GET_CHILDREN | op::GET_CHILDREN2 => WatchKind::Children,
+                    _ => WatchKind::Data,
+                };
+                let was_missing = err == code::NO_NODE;
+                if watch && (err == code::OK || code == op::EXISTS && was_missing) {
+                    let cursor = WatchCursor { next_event: next_event_index(watch_kind, path), was_missing };
+                    self.watches.insert((watch_kind, false, path.to_vec()), cursor);
+                }
+                if err == code::OK {
+                    self.remember_from_reply(code, path, &reply[4..]);
+                }
+            }
+            PendingRequest::PersistentWatch(path, is_recursive) => {
+                let kinds = if is_recursive {
+                    &[WatchKind::Recursive][..]
+                } else {
+                    &[WatchKind::Data, WatchKind::Children]
+                };
+                for &watch_kind in kinds {
+                    let cursor =
+                        WatchCursor { next_event: next_event_index(watch_kind, &path), was_missing: false };
+                    self.watches.insert((watch_kind, true, path.clone()), cursor);
+                }
+            }
+            PendingRequest::SetWatches(_) | PendingRequest::Other => {}
+        }
+        Ok(())
+    }
+
+    fn remember(&mut self, path: &[u8], version: i32) {
+        match self.known_znodes.iter_mut().find(|(entry, _)| entry == path) {
+            Some(entry) => entry.1 = version,
+            None => self.known_znodes.push((path.to_vec(), version)),
+        }
+        if self.known_znodes.len() > KNOWN_ZNODES_MAX {
+            self.known_znodes.remove(0);
+        }
+    }
+
+    fn remember_from_reply(&mut self, code: i32, path: &[u8], body: &[u8]) {
+        let mut reader = Reader::new(body);
+        match code {
+            op::GET_DATA if !path.starts_with(b"/zookeeper") => {
+                if let (Ok(_), Ok(stat)) = (reader.bytes(), Stat::read(&mut reader)) {
+                    self.remember(path, stat.version);
+                }
+            }
+            op::GET_CHILDREN | op::GET_CHILDREN2 if path != b"/" => {
+                let names: Vec<&[u8]> = strings(body).take(KNOWN_ZNODES_MAX / 2).collect();
+                names.iter().for_each(|name| self.remember(&[path, b"/", name].concat(), 0));
+            }
+            _ => {}
+        }
+    }
+
+    /// Invariant 26: each event is the next expected event of some watch.
+    fn on_event(&mut self, zxid: u64, event_type: u8, path: &[u8], tree: &Model) -> Verdict {
+        let (ids, mut expected) = (&self.ids, false);
+        self.watches.retain(|(watch_kind, is_persistent, watch_path), cursor| {
+            let events = tree.events(*watch_kind, watch_path).get(cursor.next_event..).unwrap_or_default();
+            // An event that the client may not read is not delivered, but still consumes a one-time watch.
+            let hidden_count = events
+                .iter()
+                .take_while(|event| event.zxid <= zxid && !event.is_visible_to(ids.ids()))
+                .count();
+            cursor.next_event += hidden_count;
+            if hidden_count > 0 && !is_persistent {
+                return false;
+            }
+            let next = events
+                .get(hidden_count)
+                .filter(|event| (event.zxid, event.event_type) == (zxid, event_type) && *event.path == *path);
+            cursor.next_event += usize::from(next.is_some());
+            expected |= next.is_some();
+            next.is_none() || *is_persistent
+        });
+        let path = path.escape_ascii();
+        if expected {
+            Ok(())
+        } else {
+            Err(format!("26: event {event_type} of {path} at zxid {zxid} was not expected"))
+        }
+    }
+
+    /// Invariant 26: a response never shows a change before that change's watch event.
+    fn check_events_delivered(&mut self, zxid: u64, tree: &Model) -> Verdict {
+        let (ids, mut undelivered) = (&self.ids, None);
+        self.watches.retain(|(watch_kind, is_persistent, path), cursor| {
+            let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
+            let due_events = events.iter().take_while(|event| event.zxid <= zxid);
+            let due_events = if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
+            let count = due_events.clone().count();
+            if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids())) {
+                undelivered =
+                    Some(format!("26: zxid {zxid} is shown, and a watch did not receive {event:?}"));
+            }
+            cursor.next_event += count;
+            count == 0 || *is_persistent
+        });
+        undelivered.map_or(Ok(()), Err)
+    }
+
+    /// Invariant 26: after a reconnect, one-time watches fire for the changes that they missed. The remaining watches continue
+    /// from `zxid`.
+    fn on_watches_restored(&mut self, last_zxid: u64, zxid: u64, tree: &Model) -> Verdict {
+        // Events arrive in the order in which the request listed the watches.
+        let one_shot = WATCH_LISTS[..3].iter().flat_map(|list| self.watches_in(list));
+        let expected = one_shot.map(|(watch, cursor)| {
+            (
+                tree.missed_event(watch.0, cursor.was_missing, &watch.2, last_zxid, zxid, self.ids.ids()),
+                watch.clone(),
+            )
+        });
+        let expected: Vec<(u8, WatchKey)> =
+            expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
+        let received = std::mem::take(&mut self.catch_up_events);
+        if !expected
+            .iter()
+            .map(|(event_type, watch)| (*event_type, &watch.2))
+            .eq(received.iter().map(|(event_type, path)| (*event_type, path)))
+        {
+            return Err(format!(
+                "26: back with its watches of zxid {last_zxid}, a client is told {}, and should be told {} at {zxid}",
+                abbreviate(&received),
+                abbreviate(&expected)
+            ));
+        }
+        self.watches.retain(|watch, _| !expected.iter().any(|(_, fired)| fired == watch));
+        for ((watch_kind, _, path), cursor) in &mut self.watches {
+            cursor.next_event = tree.events(*watch_kind, path).partition_point(|event| event.zxid <= zxid);
+        }
+        Ok(())
+    }
+}
+
+/// The lists of a `SetWatches2` record, in order, as (kind, persistent, znode was missing).
+const WATCH_LISTS: [(WatchKind, bool, bool); 5] = [
+    (WatchKind::Data, false, false),
+    (WatchKind::Data, false, true),
+    (WatchKind::Children, false, false),
+    (WatchKind::Data, true, false),
+    (WatchKind::Recursive, true, false),
+];
+
+impl ProtocolClient for ZkClient {
+    fn conn(&mut self) -> &mut ClientConn {
+        &mut self.conn
+    }
+
+    fn is_waiting(&self) -> bool {
+        !self.session.pending.is_empty() || !self.conn.is_ready && !self.watches.is_empty()
+    }
+
+    /// Like a real client library, sends credentials and watches right after the handshake request.
+    fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
+        let mut out = self.session.handshake();
+        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (false, false, now);
+        if self.has_credentials {
+            let mut record = Vec::new();
+            record.put_i32(0);
+            record.put_bytes(b"digest");
+            record.put_bytes(CREDENTIALS);
+            self.send(now, &mut out, op::AUTH, &record, PendingRequest::Other);
+        }
+        if !self.watches.is_empty() {
+            let lists =
+                WATCH_LISTS.map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
+            let record = self.session.encode_set_watches(&lists);
+            self.send(
+                now,
+                &mut out,
+                op::SET_WATCHES2,
+                &record,
+                PendingRequest::SetWatches(self.session.last_zxid),
+            );
+        }
+        out
+    }
+
+    /// Sometimes abandons the session, so that it expires with its ephemeral znodes.
+    fn on_disconnect(&mut self, _: &mut SharedState) {
+        (self.conn.is_ready, self.conn.should_close) = (false, true);
+        self.session.disconnect();
+        self.catch_up_events.clear();
+        if self.conn.rng.chance(0.2) {
+            self.abandon_session();
+        }
+    }
+
+    fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {
+        let mut out = Vec::new();
+        while is_active && !self.is_busy() && self.session.pending.len() < shared.workload.pipeline_depth {
+            self.send_random_request(now, shared, &mut out);
+            if self.conn.rng.chance(0.5) {
+                break;
+            }
+        }
+        if self.session.is_ping_due(now) && !self.is_busy() {
+            self.send(now, &mut out, op::PING, &[], PendingRequest::Other);
+        }
+        out
+    }
+
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
+        self.session.receive(bytes);
+        self.process_frames(now, shared)
+            .map_err(|error| format!("{error} (ZooKeeper client {})", self.conn.client_id))?;
+        Ok(Vec::new())
+    }
+
+    fn missed_event(&self, shared: &SharedState) -> Option<String> {
+        let tree = &shared.oracle.tree;
+        self.watches.iter().filter(|_| self.session.is_idle()).find_map(
+            |((watch_kind, is_persistent, path), cursor)| {
+                let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
+                let due_events = if *is_persistent { events } else { &events[..events.len().min(1)] };
+                let event = due_events.iter().find(|event| event.is_visible_to(self.ids.ids()))?;
+                Some(format!(
+                    "ZooKeeper client {} watches and did not receive {event:?}",
+                    self.conn.client_id
+                ))
+            },
+        )
+    }
+}

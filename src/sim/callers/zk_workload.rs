@@ -1,0 +1,226 @@
+//! Generates random ZooKeeper requests. All clients create, read, change and delete znodes in the same few folders, so that they
+//! conflict.
+
+use quorate_base::Rng;
+use quorate_realms::tree::jute::Write;
+use quorate_realms::tree::ops::op;
+use quorate_realms::tree::{acl, multi};
+
+/// The path of a znode that the client has seen, and its version then.
+pub type KnownZnode = (Vec<u8>, i32);
+
+/// The request generator of one client.
+pub struct ZkGenerator<'a> {
+    pub rng: &'a mut Rng,
+    pub client_id: usize,
+    pub known_znodes: &'a [KnownZnode],
+    /// The maximum number of znodes that one request creates.
+    pub bulk_max: u64,
+    /// The probability of maximum-size data, and that size.
+    pub large_data: (f64, usize),
+}
+
+pub enum ZkAction {
+    Write(i32, Vec<u8>),
+    /// An opcode, its request record, and whether the read sets a watch.
+    Read(i32, Vec<u8>, bool),
+    /// The path of a persistent watch, and whether the watch is recursive.
+    PersistentWatch(Vec<u8>, bool),
+    Sync,
+    CloseSession,
+}
+
+/// An ACL that gives all permissions to the creator's identities and read permission to all clients.
+const CREATOR_WRITE_ACL: &[u8] =
+    b"\0\0\0\x02\0\0\0\x1f\0\0\0\x04auth\0\0\0\0\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
+/// An ACL that gives permissions only to the creator's identities.
+const CREATOR_ONLY_ACL: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x04auth\0\0\0\0";
+
+impl ZkGenerator<'_> {
+    fn random_parent(&mut self) -> Vec<u8> {
+        format!("/{}", self.rng.pick(&["a", "b", "c"])).into_bytes()
+    }
+
+    /// Picks a path that may exist, and a plausible version.
+    fn random_znode(&mut self) -> KnownZnode {
+        let (path, version) = match self.rng.chance(0.5) && !self.known_znodes.is_empty() {
+            true => self.rng.pick(self.known_znodes).clone(),
+            false if self.rng.chance(0.3) => (self.random_parent(), 0),
+            false => ([&self.random_parent()[..], format!("/x{}", self.rng.below(5)).as_bytes()].concat(), 0),
+        };
+        (path, if self.rng.chance(0.5) { -1 } else { version })
+    }
+
+    fn random_data(&mut self) -> Vec<u8> {
+        let size = if self.rng.chance(self.large_data.0 * 0.05) {
+            self.large_data.1
+        } else {
+            self.rng.below(200) as usize
+        };
+        vec![b'd'; size]
+    }
+
+    /// Generates a create request of a random mode. Returns its opcode and record.
+    fn random_create(&mut self) -> (i32, Vec<u8>) {
+        if self.rng.chance(0.2) {
+            let parent = self.random_parent();
+            let is_persistent = self.rng.chance(0.7);
+            return self.create_at(&parent, if is_persistent { 0 } else { 4 });
+        }
+        let flags = *self.rng.pick(&[0, 0, 1, 1, 2, 3, 3, 4, 5, 5, 6]);
+        let name = if matches!(flags, 2 | 3 | 6) { "/n-".into() } else { format!("/x{}", self.rng.below(5)) };
+        let path = [&self.random_parent()[..], name.as_bytes()].concat();
+        self.create_at(&path, flags)
+    }
+
+    fn create_at(&mut self, path: &[u8], flags: i32) -> (i32, Vec<u8>) {
+        let code = match flags {
+            4 => op::CREATE_CONTAINER,
+            5 | 6 => op::CREATE_TTL,
+            _ => *self.rng.pick(&[op::CREATE, op::CREATE2]),
+        };
+        let acl_bytes = match self.rng.below(20) {
+            0 => acl::READ_ONLY,
+            1 | 2 => CREATOR_WRITE_ACL,
+            _ => acl::OPEN,
+        };
+        let mut record = create_record(path, &self.random_data(), acl_bytes, flags);
+        if code == op::CREATE_TTL {
+            record.put_i64(self.rng.between(50, 1_500) as i64);
+        }
+        (code, record)
+    }
+
+    /// Generates a write that may also be part of a multi.
+    fn random_write(&mut self) -> (i32, Vec<u8>) {
+        let (path, version) = self.random_znode();
+        match self.rng.below(10) {
+            0..4 => self.random_create(),
+            4..7 => (op::DELETE, versioned_record(&path, version)),
+            _ => {
+                let mut record = Vec::new();
+                record.put_bytes(&path);
+                record.put_bytes(&self.random_data());
+                record.put_i32(version);
+                (op::SET_DATA, record)
+            }
+        }
+    }
+
+    fn random_multi(&mut self) -> Vec<(i32, Vec<u8>)> {
+        let mut ops = Vec::new();
+        if self.rng.chance(0.5) {
+            let (path, version) = self.random_znode();
+            ops.push((op::CHECK, versioned_record(&path, version)));
+        }
+        (0..self.rng.between(1, 6)).for_each(|_| ops.push(self.random_write()));
+        ops
+    }
+
+    /// Creates many znodes at once, usually ephemeral ones.
+    fn bulk_create(&mut self) -> Vec<(i32, Vec<u8>)> {
+        let (parent, flags) = (self.random_parent(), i32::from(self.rng.chance(0.8)));
+        let (count, first) = (self.rng.between(1, self.bulk_max), self.rng.below(10_000));
+        let path = |n| [&parent[..], format!("/e{}-{:05}", self.client_id, first + n).as_bytes()].concat();
+        (0..count).map(|n| (op::CREATE, create_record(&path(n), b"", acl::OPEN, flags))).collect()
+    }
+
+    /// Creates or deletes the znodes that define a folder's quota.
+    fn quota_ops(&mut self) -> Vec<(i32, Vec<u8>)> {
+        let quota_path = [&b"/zookeeper/quota"[..], &self.random_parent()[..]].concat();
+        let names = ["", "/zookeeper_limits", "/zookeeper_stats"];
+        let mut paths = names.map(|name| [&quota_path[..], name.as_bytes()].concat());
+        if self.rng.chance(0.4) {
+            paths.reverse();
+            return paths.map(|path| (op::DELETE, versioned_record(&path, -1))).into();
+        }
+        let (count, bytes) = (self.rng.below(60), self.rng.below(6_000));
+        let limits = format!("count=-1,bytes=-1=;byteHardLimit={bytes};countHardLimit={count}");
+        let data = ["", &limits, "count=0,bytes=0"];
+        paths
+            .iter()
+            .zip(data)
+            .map(|(path, data)| (op::CREATE, create_record(path, data.as_bytes(), acl::OPEN, 0)))
+            .collect()
+    }
+
+    pub fn generate(&mut self) -> ZkAction {
+        let read = |code, path: &[u8], watch: bool| {
+            let mut record = Vec::new();
+            record.put_bytes(path);
+            record.put_bool(watch);
+            ZkAction::Read(code, record, watch)
+        };
+        let watch = self.rng.chance(0.4);
+        match self.rng.below(100) {
+            0..28 => {
+                let (code, record) = self.random_write();
+                ZkAction::Write(code, record)
+            }
+            28..38 => multi_action(&self.random_multi()),
+            38..42 => multi_action(&self.bulk_create()),
+            42..44 => {
+                // Delete the znodes that the client has seen most recently.
+                let targets = self.known_znodes.iter().rev().take(self.bulk_max as usize);
+                multi_action(
+                    &targets.map(|(path, _)| (op::DELETE, versioned_record(path, -1))).collect::<Vec<_>>(),
+                )
+            }
+            44..47 => multi_action(&self.quota_ops()),
+            47..50 => {
+                let (path, version) = self.random_znode();
+                let mut record = Vec::new();
+                record.put_bytes(&path);
+                let acl_bytes: &&[u8] =
+                    self.rng.pick(&[acl::OPEN, acl::OPEN, acl::READ_ONLY, CREATOR_ONLY_ACL]);
+                record.extend_from_slice(acl_bytes);
+                record.put_i32(version);
+                ZkAction::Write(op::SET_ACL, record)
+            }
+            50..62 => read(op::EXISTS, &self.random_znode().0, watch),
+            62..74 => read(op::GET_DATA, &self.random_znode().0, watch),
+            74..84 => {
+                read(*self.rng.pick(&[op::GET_CHILDREN, op::GET_CHILDREN2]), &self.random_parent(), watch)
+            }
+            84 => read(op::GET_CHILDREN2, b"/", watch),
+            85 => read(op::GET_DATA, b"/zookeeper/config", watch),
+            86 => read(
+                op::GET_DATA,
+                &[&b"/zookeeper/quota"[..], &self.random_parent()[..], b"/zookeeper_stats"].concat(),
+                false,
+            ),
+            87..89 => read(op::GET_ACL, &self.random_znode().0, false),
+            89 => read(op::GET_EPHEMERALS, b"/", false),
+            90 => read(op::GET_ALL_CHILDREN_NUMBER, &self.random_parent(), false),
+            91..95 => ZkAction::Sync,
+            95..99 => ZkAction::PersistentWatch(self.random_znode().0, self.rng.chance(0.5)),
+            _ => ZkAction::CloseSession,
+        }
+    }
+}
+
+fn create_record(path: &[u8], data: &[u8], acl_bytes: &[u8], flags: i32) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path);
+    record.put_bytes(data);
+    record.extend_from_slice(acl_bytes);
+    record.put_i32(flags);
+    record
+}
+
+fn versioned_record(path: &[u8], version: i32) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path);
+    record.put_i32(version);
+    record
+}
+
+fn multi_action(ops: &[(i32, Vec<u8>)]) -> ZkAction {
+    let mut record = Vec::new();
+    for (code, part) in ops {
+        multi::write_header(*code, -1, &mut record);
+        record.extend_from_slice(part);
+    }
+    multi::write_end(&mut record);
+    ZkAction::Write(op::MULTI, record)
+}

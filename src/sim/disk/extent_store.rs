@@ -1,0 +1,57 @@
+//! Undamaged copies of the extents that a disk has reported as written.
+//!
+//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking reads of
+//! leaves also use it, because a damaged leaf would terminate the simulator's own process. All other reads are subject to the
+//! disk's faults.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_base::Block;
+use quorate_base::ports::{DiskFault, File, PageReader};
+
+use super::fault;
+
+pub type Extents = BTreeMap<(File, u64), Block>;
+
+#[derive(Default)]
+pub struct ExtentStore {
+    extents: Mutex<Extents>,
+    /// The process has requested a restart. The next process must verify its whole checkpoint.
+    restart_requested: AtomicBool,
+    needs_full_check: AtomicBool,
+}
+
+impl ExtentStore {
+    pub fn extents(&self) -> std::sync::MutexGuard<'_, Extents> {
+        self.extents.lock().expect("a world has one thread")
+    }
+
+    pub fn is_restart_requested(&self) -> bool {
+        self.restart_requested.load(Ordering::Relaxed)
+    }
+
+    pub fn on_start(&self) {
+        self.needs_full_check.store(self.restart_requested.swap(false, Ordering::Relaxed), Ordering::Relaxed);
+    }
+}
+
+impl PageReader for ExtentStore {
+    fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        let extents = self.extents();
+        let entry = extents.range((file, 0)..=(file, offset)).next_back();
+        let bytes =
+            entry.and_then(|((_, start), extent)| extent.get((offset - start) as usize..)?.get(..buf.len()));
+        buf.copy_from_slice(bytes.ok_or_else(|| fault("read", file, offset, "never written"))?);
+        Ok(())
+    }
+
+    fn needs_full_check(&self) -> bool {
+        self.needs_full_check.load(Ordering::Relaxed)
+    }
+
+    fn restart(&self, _reason: &str) {
+        self.restart_requested.store(true, Ordering::Relaxed);
+    }
+}

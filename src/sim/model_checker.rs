@@ -1,0 +1,620 @@
+//! A model checker for the production replica. It explores every order of message deliveries, disk flushes, timeouts and crashes
+//! within small bounds.
+//!
+//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and network. Here
+//! the state is the replica itself, whose timestamps must not distinguish states and whose effects pass through a disk with
+//! pending flushes. A hand-written depth-first search takes less code than an adapter would.
+//!
+//! Fingerprints reduce each timestamp to past, recent (within the election timeout) or future. Every violation found is real, but
+//! the search is exhaustive only up to this abstraction.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::fmt::Write as _;
+
+use quorate_base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, checksum};
+use quorate_journal::message::{HardState, StoreIn};
+use quorate_journal::{Batch, BatchBuilder, SlotState, flag};
+use quorate_replica::{Effect, KeyReport, Msg, Options, RecoveredState, Replica, Timing};
+
+/// How often each action may occur along one path.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    pub nodes: u8,
+    /// A node's election timeout fires, whether or not the leader has failed.
+    pub timeouts: u8,
+    /// A leader's heartbeat, which is also how followers learn of commits.
+    pub heartbeats: u8,
+    pub proposals: u8,
+    pub crashes: u8,
+    /// A link breaks and loses its messages.
+    pub link_breaks: u8,
+    /// The last member's disk is replaced by an empty one. If this is allowed, that member's election timeout never fires.
+    pub wipes: u8,
+    /// The leader proposes a membership change.
+    pub changes: u8,
+    /// The search stops after this many states and reports that it was not exhaustive.
+    pub max_states: usize,
+}
+
+/// The result of a search.
+#[derive(Debug)]
+pub struct Outcome {
+    pub states: usize,
+    /// The search has visited every state within the bounds.
+    pub exhausted: bool,
+    /// The number of states in which a leader has committed in its epoch. `states_with_change` counts those with a committed membership
+    /// change.
+    pub states_with_leader: usize,
+    pub states_with_change: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Deliver {
+        from: usize,
+        to: usize,
+    },
+    /// The oldest pending append or truncation of this disk completes.
+    Flush(usize),
+    SaveHardState(usize),
+    Timeout(usize),
+    /// This node's clock advances until it no longer considers its leader alive.
+    SuspectLeader(usize),
+    Heartbeat(usize),
+    Propose(usize),
+    ChangeMembers(usize),
+    Crash {
+        node: usize,
+        persisted_writes: usize,
+    },
+    BreakLink {
+        a: usize,
+        b: usize,
+    },
+    Wipe,
+}
+
+#[derive(Clone)]
+struct ModelNode {
+    replica: Replica,
+    now: Nanos,
+    appends: VecDeque<StoreIn>,
+    pending_hard_states: VecDeque<HardState>,
+    log: Vec<Batch>,
+    hard_state: HardState,
+    suspects_leader: bool,
+}
+
+#[derive(Clone)]
+struct Model {
+    members: Vec<ModelNode>,
+    /// Messages in flight, indexed by sender and then receiver.
+    links: Vec<VecDeque<Msg>>,
+    remaining: Bounds,
+    /// The batches that any node has reported as committed.
+    committed: BTreeMap<Index, Chain>,
+    leaders: BTreeMap<Epoch, NodeId>,
+    /// The batches on replaced disks. Their acknowledgements were valid when they were sent.
+    wiped_batches: Vec<(NodeId, Chain)>,
+    /// Whether a disk may be replaced in this search.
+    can_wipe: bool,
+}
+
+const TIMING: Timing = Timing { heartbeat: Nanos(100), election_timeout: Nanos(1_000), lease: false };
+
+fn options(index: usize) -> Options {
+    Options {
+        node_id: NodeId(index as u8 + 1),
+        cluster: ClusterId(7),
+        timing: TIMING,
+        window_bytes: 1 << 20,
+        window_count: 4,
+        unwritten_bytes_max: 1 << 20,
+        cache_bytes: 1 << 20,
+        max_level: 1,
+        seed: 1,
+    }
+}
+
+/// Starts a replica in a cluster that records no keys.
+fn start_replica(options: Options, recovered: RecoveredState, now: Nanos) -> Replica {
+    let mut replica = Replica::new(options, recovered, now);
+    replica.on_key_report(
+        Nanos(0),
+        KeyReport::Trusted { address: String::new(), key: None, members: Membership::with_voters(1) },
+    );
+    replica
+}
+
+impl Model {
+    fn new(bounds: Bounds) -> Model {
+        let count = usize::from(bounds.nodes);
+        let hard_state = |index: usize| HardState {
+            config: Membership::with_voters(bounds.nodes),
+            incarnation: Incarnation(index as u64 + 1),
+            ..HardState::default()
+        };
+        let member = |index| {
+            let recovered = RecoveredState {
+                hard_state: hard_state(index),
+                headers: vec![],
+                configs: vec![],
+                leftover_snapshots: vec![],
+                stateless: false,
+            };
+            ModelNode {
+                replica: start_replica(options(index), recovered, Nanos(1)),
+                now: Nanos(1),
+                appends: VecDeque::new(),
+                pending_hard_states: VecDeque::new(),
+                log: vec![],
+                hard_state: hard_state(index),
+                suspects_leader: false,
+            }
+        };
+        let mut model = Model {
+            members: (0..count).map(member).collect(),
+            links: vec![VecDeque::new(); count * count],
+            remaining: bounds,
+            committed: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            wiped_batches: Vec::new(),
+            can_wipe: bounds.wipes > 0,
+        };
+        for a in 0..count {
+            for b in (0..count).filter(|&b| b != a) {
+                model.members[a].replica.on_link_up(Nanos(1), NodeId(b as u8 + 1));
+            }
+            model.process_effects(a).expect("nothing has happened yet");
+        }
+        model
+    }
+
+    fn actions(&self) -> Vec<Action> {
+        let count = self.members.len();
+        let mut actions = Vec::new();
+        for (node, member) in self.members.iter().enumerate() {
+            if !member.appends.is_empty() {
+                actions.push(Action::Flush(node));
+            }
+            if !member.pending_hard_states.is_empty() {
+                actions.push(Action::SaveHardState(node));
+            }
+            for to in (0..count).filter(|&to| !self.links[node * count + to].is_empty()) {
+                actions.push(Action::Deliver { from: node, to });
+            }
+            let is_leader = member.replica.is_leader();
+            if self.remaining.timeouts > 0 && !(self.can_wipe && node + 1 == count) {
+                actions.push(Action::Timeout(node));
+            }
+            if is_leader && self.remaining.heartbeats > 0 {
+                actions.push(Action::Heartbeat(node));
+            }
+            if is_leader && self.remaining.proposals > 0 && member.replica.can_propose() {
+                actions.push(Action::Propose(node));
+            }
+            if is_leader && self.remaining.changes > 0 {
+                actions.push(Action::ChangeMembers(node));
+            }
+            if !is_leader && !member.suspects_leader && member.replica.leader().is_some() {
+                actions.push(Action::SuspectLeader(node));
+            }
+            if self.remaining.crashes > 0 {
+                actions.extend(
+                    (0..=member.appends.len())
+                        .map(|persisted_writes| Action::Crash { node, persisted_writes }),
+                );
+            }
+            if self.remaining.wipes > 0 && node + 1 == count {
+                actions.push(Action::Wipe);
+            }
+            if self.remaining.link_breaks > 0 {
+                actions.extend((node + 1..count).map(|b| Action::BreakLink { a: node, b }));
+            }
+        }
+        actions
+    }
+
+    fn apply(&mut self, action: Action) -> Result<(), String> {
+        let count = self.members.len();
+        match action {
+            Action::Deliver { from, to } => {
+                let msg = self.links[from * count + to].pop_front().expect("offered only if there is one");
+                let from = self.members[from].replica.member_id();
+                let member = &mut self.members[to];
+                member.replica.on_message(member.now, from, msg);
+                self.process_effects(to)
+            }
+            Action::Flush(node) => {
+                let member = &mut self.members[node];
+                match member.appends.pop_front().expect("offered only if there is one") {
+                    StoreIn::Append { batch, .. } => {
+                        let index = batch.index();
+                        member.log.push(batch);
+                        assert_eq!(member.log.len() as u64, index.0, "the model's disk has no gaps");
+                        member.replica.on_durable(member.now, index);
+                    }
+                    StoreIn::Truncate { after, .. } => {
+                        member.log.truncate(after.0 as usize);
+                        member.replica.on_truncated(member.now, after);
+                    }
+                    other => unreachable!("{other:?} is not kept"),
+                }
+                self.process_effects(node)
+            }
+            Action::SaveHardState(node) => {
+                let member = &mut self.members[node];
+                member.hard_state =
+                    member.pending_hard_states.pop_front().expect("offered only if there is one");
+                let hard_state = member.hard_state.clone();
+                member.replica.on_hard_state_saved(member.now, &hard_state);
+                self.process_effects(node)
+            }
+            Action::Timeout(node) => {
+                self.remaining.timeouts -= 1;
+                let member = &mut self.members[node];
+                let now = member.now.plus(TIMING.election_timeout).plus(TIMING.election_timeout);
+                member.now = now.max(member.replica.deadline());
+                member.replica.on_tick(member.now);
+                self.process_effects(node)
+            }
+            Action::SuspectLeader(node) => {
+                let member = &mut self.members[node];
+                member.suspects_leader = true;
+                member.now = member.now.plus(TIMING.election_timeout);
+                Ok(())
+            }
+            Action::Heartbeat(node) => {
+                self.remaining.heartbeats -= 1;
+                let member = &mut self.members[node];
+                member.now = member.now.plus(TIMING.heartbeat);
+                member.replica.on_tick(member.now);
+                self.process_effects(node)
+            }
+            Action::Propose(node) => {
+                self.remaining.proposals -= 1;
+                let member = &mut self.members[node];
+                let mut body = BatchBuilder::default();
+                body.push(&[self.remaining.proposals; 64], 1);
+                member.replica.propose(member.now, 0, body, 0).map_err(|rejection| rejection.to_string())?;
+                self.process_effects(node)
+            }
+            Action::ChangeMembers(node) => {
+                self.remaining.changes -= 1;
+                // Toggle the highest-numbered other member between voter and learner, which changes the quorums.
+                let other = if node + 1 == count { node } else { count };
+                let other = NodeId(other as u8);
+                let config = self.members[node].replica.config();
+                let other = config.member(other).expect("members are never removed").clone();
+                let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
+                // Use the incarnation of the member's current disk.
+                let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();
+                let config = config.with_member(quorate_base::Member { role, incarnation, ..other });
+                let member = &mut self.members[node];
+                let _ = member.replica.propose_config(member.now, 0, &config);
+                self.process_effects(node)
+            }
+            Action::Crash { node, persisted_writes } => {
+                self.remaining.crashes -= 1;
+                let member = &mut self.members[node];
+                for request in std::mem::take(&mut member.appends).into_iter().take(persisted_writes) {
+                    match request {
+                        StoreIn::Append { batch, .. } => member.log.push(batch),
+                        StoreIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
+                        other => unreachable!("{other:?} is not kept"),
+                    }
+                }
+                member.pending_hard_states.clear();
+                let recovered = RecoveredState {
+                    stateless: false,
+                    leftover_snapshots: Vec::new(),
+                    hard_state: member.hard_state.clone(),
+                    headers: member
+                        .log
+                        .iter()
+                        .map(|batch| (Some(*batch.header()), SlotState::Present))
+                        .collect(),
+                    configs: member
+                        .log
+                        .iter()
+                        .filter(|batch| batch.has_flag(flag::CONFIG))
+                        .cloned()
+                        .collect(),
+                };
+                member.replica = start_replica(options(node), recovered, member.now);
+                // Supply the batches that the restarted replica would read from disk.
+                member.replica.on_fetched(member.now, 0, &member.log.clone());
+                for other in (0..count).filter(|&other| other != node) {
+                    self.break_link(node, other)?;
+                }
+                self.process_effects(node)
+            }
+            Action::Wipe => {
+                self.remaining.wipes -= 1;
+                let node = count - 1;
+                let member = &mut self.members[node];
+                let id = NodeId(node as u8 + 1);
+                self.wiped_batches.extend(member.log.drain(..).map(|batch| (id, batch.chain())));
+                member.appends.clear();
+                member.pending_hard_states.clear();
+                // A disk that is formatted for joining has a new incarnation and no configuration.
+                member.hard_state =
+                    HardState { incarnation: Incarnation(100 + count as u64), ..HardState::default() };
+                let recovered = RecoveredState {
+                    hard_state: member.hard_state.clone(),
+                    headers: vec![],
+                    configs: vec![],
+                    leftover_snapshots: vec![],
+                    stateless: false,
+                };
+                member.replica = start_replica(options(node), recovered, member.now);
+                for other in 0..node {
+                    self.break_link(node, other)?;
+                }
+                self.process_effects(node)
+            }
+            Action::BreakLink { a, b } => {
+                self.remaining.link_breaks -= 1;
+                self.break_link(a, b)
+            }
+        }
+    }
+
+    fn break_link(&mut self, a: usize, b: usize) -> Result<(), String> {
+        let count = self.members.len();
+        for (local, remote) in [(a, b), (b, a)] {
+            self.links[local * count + remote].clear();
+        }
+        for (local, remote) in [(a, b), (b, a)] {
+            let member = &mut self.members[local];
+            member.replica.on_link_down(member.now, NodeId(remote as u8 + 1), false);
+            member.replica.on_link_up(member.now, NodeId(remote as u8 + 1));
+            self.process_effects(local)?;
+        }
+        Ok(())
+    }
+
+    /// Carries out a node's effects and checks the invariants.
+    fn process_effects(&mut self, node: usize) -> Result<(), String> {
+        let count = self.members.len();
+        let node_id = NodeId(node as u8 + 1);
+        let now = self.members[node].now;
+        self.members[node].replica.flush(now);
+        let effects: Vec<Effect> = self.members[node].replica.poll_effects().collect();
+        for effect in effects {
+            let member = &mut self.members[node];
+            match effect {
+                Effect::Send { to, msg } => {
+                    if let Msg::VoteResponse { epoch, .. } = msg
+                        && member.hard_state.promised < epoch
+                    {
+                        return Err(format!(
+                            "{node_id} answers for epoch {epoch}, its disk has {}",
+                            member.hard_state.promised
+                        ));
+                    }
+                    self.links[node * count + usize::from(to.0) - 1].push_back(msg);
+                }
+                Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+                    member.pending_hard_states.push_back(hard_state)
+                }
+                Effect::Store(request @ (StoreIn::Append { .. } | StoreIn::Truncate { .. })) => {
+                    member.appends.push_back(request);
+                }
+                Effect::Store(StoreIn::Fetch { request_id, from, .. }) => {
+                    let batches: Vec<Batch> = member.log.iter().skip(from.0 as usize - 1).cloned().collect();
+                    member.replica.on_fetched(member.now, request_id, &batches);
+                    self.process_effects(node)?;
+                }
+                Effect::BecameLeader { epoch } => {
+                    if let Some(other) = self.leaders.insert(epoch, node_id).filter(|&other| other != node_id)
+                    {
+                        return Err(format!("{node_id} and {other} both lead epoch {epoch}"));
+                    }
+                    if !member.replica.config().is_voter(member.replica.member_id()) {
+                        return Err(format!("{node_id} leads epoch {epoch} and is no voter"));
+                    }
+                }
+                Effect::Committed(up_to) => self.check_commit(node, up_to)?,
+                Effect::Halt(error) => return Err(format!("{node_id} halts: {error}")),
+                _ => {}
+            }
+        }
+        let member = &mut self.members[node];
+        member.suspects_leader &= member.replica.leader().is_none();
+        member.replica.check_invariants().map_err(|error| format!("{node_id}: {error}"))
+    }
+
+    /// Checks that all nodes commit the same batches, and that a leader commits only batches that a majority has on disk.
+    fn check_commit(&mut self, node: usize, up_to: Index) -> Result<(), String> {
+        let replica = &self.members[node].replica;
+        let first = self.committed.keys().next_back().map_or(Index(1), |last| last.next());
+        for index in (1..=up_to.0).map(Index) {
+            let Some(chain) = replica.log().chain(index) else { continue };
+            if index >= first && replica.is_leader() {
+                let has_batch = |id: NodeId| {
+                    let log = &self.members[usize::from(id.0) - 1].log;
+                    log.get(index.0 as usize - 1).is_some_and(|batch| batch.chain() == chain)
+                        || self.wiped_batches.contains(&(id, chain))
+                };
+                // A later configuration may have committed the batch, so a majority of either is enough.
+                let has_quorum =
+                    replica.log().configs().iter().filter(|(index, _)| *index <= up_to).any(|(_, config)| {
+                        config.voters().filter(|voter| has_batch(voter.id)).count() >= config.majority()
+                    });
+                if !has_quorum {
+                    return Err(format!("batch {index} is called committed and no majority has it on disk"));
+                }
+            }
+            let committed_chain = *self.committed.entry(index).or_insert(chain);
+            if committed_chain != chain {
+                return Err(format!("two different batches are committed at {index}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Hashes the state, with timestamps reduced by `normalize`.
+    fn fingerprint(&self, text: &mut String) -> u128 {
+        text.clear();
+        for member in &self.members {
+            let start = text.len();
+            let _ = write!(text, "{:?}", member.replica);
+            normalize(text, start, member.now);
+            let _ = write!(
+                text,
+                "{:?}{:?}{:?}",
+                member.hard_state.promised, member.hard_state.vote, member.suspects_leader
+            );
+            for batch in &member.log {
+                let _ = write!(text, "{:x}", batch.chain().0);
+            }
+            let start = text.len();
+            let _ = write!(text, "{:?}{:?}", member.appends, member.pending_hard_states);
+            normalize(text, start, Nanos(0));
+        }
+        let start = text.len();
+        let remaining = (
+            self.remaining.timeouts,
+            self.remaining.heartbeats,
+            self.remaining.proposals,
+            self.remaining.crashes,
+        );
+        let remaining_faults = (self.remaining.link_breaks, self.remaining.changes, self.remaining.wipes);
+        let _ = write!(text, "{:?}{remaining:?}{remaining_faults:?}{:?}", self.links, self.wiped_batches);
+        normalize(text, start, Nanos(0));
+        checksum::hash128(text.as_bytes())
+    }
+}
+
+/// Rewrites `text` from `start` on: reduces timestamps to past, recent or future, and removes the state of random generators.
+fn normalize(text: &mut String, start: usize, now: Nanos) {
+    let tail = text.split_off(start);
+    let mut rest = tail.as_str();
+    while let Some(offset) = [rest.find("Nanos("), rest.find("Rng([")].into_iter().flatten().min() {
+        let end = offset + rest[offset..].find(')').expect("Debug closes what it opens");
+        text.push_str(&rest[..offset]);
+        if let Some(number) = rest[offset..end].strip_prefix("Nanos(") {
+            let time = Nanos(number.parse().expect("a time is a number"));
+            text.push(match time {
+                Nanos(0) => '0',
+                _ if time > now => '>',
+                _ if now.since(time) < TIMING.election_timeout => '=',
+                _ => '<',
+            });
+        }
+        rest = &rest[end + 1..];
+    }
+    text.push_str(rest);
+}
+
+/// Explores all states within the bounds. Stops at the first violation and returns the path to it.
+pub fn explore(bounds: Bounds) -> Result<Outcome, String> {
+    let mut seen = HashSet::new();
+    let mut text = String::new();
+    let mut outcome = Outcome { states: 0, exhausted: true, states_with_leader: 0, states_with_change: 0 };
+    let model = Model::new(bounds);
+    seen.insert(model.fingerprint(&mut text));
+    let actions = model.actions();
+    let mut stack = vec![(model, actions)];
+    let mut path: Vec<Action> = Vec::new();
+    while let Some((model, actions)) = stack.last_mut() {
+        let Some(action) = actions.pop() else {
+            stack.pop();
+            path.pop();
+            continue;
+        };
+        let mut next = model.clone();
+        path.push(action);
+        next.apply(action).map_err(|error| format!("{error}; after {path:?}"))?;
+        if seen.len() < bounds.max_states && seen.insert(next.fingerprint(&mut text)) {
+            outcome.states_with_leader +=
+                usize::from(next.members.iter().any(|member| member.replica.leader_epoch().is_some()));
+            outcome.states_with_change += usize::from(next.members.iter().any(|member| {
+                let index = member.replica.log().config_index();
+                index.0 > 0 && index <= member.replica.commit()
+            }));
+            let actions = next.actions();
+            stack.push((next, actions));
+        } else {
+            outcome.exhausted &= seen.len() < bounds.max_states;
+            path.pop();
+        }
+    }
+    outcome.states = seen.len();
+    Ok(outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NO_ACTIONS: Bounds = Bounds {
+        nodes: 3,
+        timeouts: 0,
+        heartbeats: 0,
+        proposals: 0,
+        crashes: 0,
+        link_breaks: 0,
+        changes: 0,
+        wipes: 0,
+        max_states: 60_000,
+    };
+
+    /// Two members go through elections, a proposal and a crash, in every order.
+    #[test]
+    fn exhaustive_search_of_two_members_with_a_crash() {
+        let outcome = explore(Bounds {
+            nodes: 2,
+            timeouts: 2,
+            proposals: 1,
+            crashes: 1,
+            max_states: 100_000,
+            ..NO_ACTIONS
+        })
+        .unwrap();
+        assert!(outcome.exhausted && outcome.states_with_leader > 0, "{outcome:?}");
+    }
+
+    /// Three members elect a leader and synchronize their logs.
+    #[test]
+    fn exhaustive_search_of_an_election_among_three() {
+        let outcome = explore(Bounds { timeouts: 1, ..NO_ACTIONS }).unwrap();
+        assert!(outcome.exhausted && outcome.states_with_leader > 0, "{outcome:?}");
+    }
+
+    /// A voter loses its disk, and with it its promises, during two elections. No epoch may get two leaders.
+    #[test]
+    fn a_voter_that_loses_its_disk_never_votes_twice() {
+        let outcome = explore(Bounds { timeouts: 2, wipes: 1, max_states: 150_000, ..NO_ACTIONS }).unwrap();
+        assert!(outcome.states_with_leader > 0, "{outcome:?}");
+    }
+
+    /// A voter that has lost its disk rejoins with a new incarnation, first as a learner and then as a voter.
+    #[test]
+    fn a_voter_that_lost_its_disk_is_readmitted() {
+        let outcome =
+            explore(Bounds { timeouts: 1, changes: 2, wipes: 1, max_states: 60_000, ..NO_ACTIONS }).unwrap();
+        assert!(outcome.states_with_leader > 0 && outcome.states_with_change > 0, "{outcome:?}");
+    }
+
+    /// A voter becomes a learner and a voter again. Old and new majorities must intersect. Two elections, two changes and a crash
+    /// give too many states for a test, so each search lowers one of these bounds.
+    #[test]
+    fn exhaustive_search_of_changes_with_two_members() {
+        let full_bounds =
+            Bounds { nodes: 2, timeouts: 2, changes: 2, crashes: 1, max_states: 100_000, ..NO_ACTIONS };
+        let reduced_bounds = [
+            Bounds { timeouts: 1, ..full_bounds },
+            Bounds { changes: 1, ..full_bounds },
+            Bounds { crashes: 0, ..full_bounds },
+        ];
+        for bounds in reduced_bounds {
+            let outcome = explore(bounds).unwrap();
+            assert!(
+                outcome.exhausted && outcome.states_with_leader > 0 && outcome.states_with_change > 0,
+                "{bounds:?}: {outcome:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! The oracle for ZooKeeper sessions in a cluster (invariants 22 to 25). It tracks which sessions are alive, when servers
+//! received their heartbeats, and which nodes are partitioned.
+
+use std::collections::BTreeMap;
+
+use quorate_base::{Epoch, Index, Nanos, NodeId};
+
+use crate::faults::{Fault, SwarmConfig};
+use crate::machine::Machine;
+use crate::net::VirtualNet;
+use crate::oracles::Oracles;
+
+/// The tolerated delay of an expiry without faults. It covers a round of heartbeats and a commit.
+const EXPIRY_TOLERANCE: Nanos = Nanos(1_000_000_000);
+/// The time within which a proposal is applied if there are no faults.
+const COMMIT_DELAY_MAX: Nanos = Nanos(300_000_000);
+/// After a pause, a node may respond to queued requests for this long before it notices a partition.
+const RESUME_GRACE: Nanos = Nanos(200_000_000);
+
+/// A heartbeat: a server received bytes from a session while its link to the leader was healthy.
+#[derive(Clone, Copy)]
+struct Heartbeat {
+    time: Nanos,
+    node: NodeId,
+    leader: NodeId,
+    epoch: Epoch,
+    /// The disturbance counts of `node` and `leader` at `time`.
+    disturbances: (u64, u64),
+}
+
+#[derive(Default)]
+struct SessionRecord {
+    /// The session has been seen in a node's state, so its later absence means that it has just ended.
+    confirmed: bool,
+    /// The client has sent a close request.
+    is_closing: bool,
+    /// When the client sent its last successful handshake.
+    handshake_at: Nanos,
+    /// When any server last received bytes from the session.
+    last_contact: Nanos,
+    heartbeats: Vec<Heartbeat>,
+    /// The cluster time of the session's last handshake in the log. A partitioned server may have delayed it (seed 70).
+    logged_handshake: Option<Nanos>,
+}
+
+pub struct SessionOracle {
+    timeout: Nanos,
+    /// The shortest real duration of the timeout when measured by a drifting clock.
+    min_timeout: Nanos,
+    /// When a leader's log was last full.
+    log_full_at: Nanos,
+    /// The longest time that a heartbeat takes to reach the leader.
+    max_heartbeat_delay: Nanos,
+    election_timeout: Nanos,
+    /// The zxid and log index of the newest state on any node.
+    zxid: u64,
+    index: Index,
+    leaderships: BTreeMap<Epoch, (NodeId, Nanos)>,
+    sessions: BTreeMap<u64, SessionRecord>,
+    /// Ended sessions, each with a zxid by which it had ended.
+    pub end_zxids: BTreeMap<u64, i64>,
+    /// The nodes that cannot reach a majority, each with the time at which it lost contact.
+    isolated_since: BTreeMap<NodeId, Nanos>,
+    link_changes: u64,
+    pub expired: u64,
+}
+
+impl SessionOracle {
+    pub fn new(timeout: Nanos, swarm: &SwarmConfig) -> SessionOracle {
+        let has_fault = |kind| swarm.enabled_faults.contains(&kind);
+        let (has_drift, has_loss) = (has_fault(Fault::Drift), swarm.net_options.loss_rate > 0.0);
+        let min_timeout = if has_drift { timeout.0 / 10 * 9 } else { timeout.0 };
+        SessionOracle {
+            timeout,
+            log_full_at: Nanos(0),
+            min_timeout: Nanos(min_timeout - 3_000_000),
+            max_heartbeat_delay: Nanos::from_millis(if has_loss { 1_300 } else { 100 }),
+            election_timeout: Nanos::from_millis(swarm.election_timeout_ms),
+            zxid: 0,
+            index: Index(0),
+            leaderships: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            end_zxids: BTreeMap::new(),
+            isolated_since: BTreeMap::new(),
+            link_changes: 0,
+            expired: 0,
+        }
+    }
+
+    /// Records a successful handshake that was sent at `handshake_at`.
+    pub fn on_open(&mut self, id: u64, handshake_at: Nanos) {
+        if self.end_zxids.contains_key(&id) {
+            return;
+        }
+        let entry = self.sessions.entry(id).or_default();
+        entry.handshake_at = entry.handshake_at.max(handshake_at);
+        entry.last_contact = entry.last_contact.max(handshake_at);
+    }
+
+    pub fn on_close_request(&mut self, id: u64) {
+        if let Some(entry) = self.sessions.get_mut(&id) {
+            entry.is_closing = true;
+        }
+    }
+
+    /// Records that `node` has received bytes from this session. `open` means that they came on its current connection.
+    pub fn on_contact(
+        &mut self,
+        id: u64,
+        is_current_conn: bool,
+        node: NodeId,
+        now: Nanos,
+        machines: &[Machine],
+        net: &VirtualNet,
+    ) {
+        let Some(entry) = self.sessions.get_mut(&id) else { return };
+        entry.last_contact = now;
+        let Some(process) =
+            machines[usize::from(node.0) - 1].process.as_ref().filter(|p| is_current_conn && p.serving)
+        else {
+            return;
+        };
+        let replica = process.core.order.replica();
+        let (Some(leader), epoch) = (replica.leader(), replica.promised()) else { return };
+        let is_connected = leader == node || process.core.peers.is_link_up(leader);
+        let is_slow = |id: NodeId| {
+            let machine = &machines[usize::from(id.0) - 1];
+            machine.slowdown > 1 || machine.paused_until > now
+        };
+        if is_connected && !is_slow(node) && !is_slow(leader) && !net.is_blocked(node, leader) {
+            let disturbances = (net.disturbances(node), net.disturbances(leader));
+            entry.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
+            entry.heartbeats.push(Heartbeat { time: now, node, leader, epoch, disturbances });
+        }
+    }
+
+    /// Whether a node with the newest state has this session.
+    pub fn is_alive(&self, id: u64, machines: &[Machine]) -> bool {
+        let trees =
+            machines.iter().filter_map(|machine| Some(machine.process.as_ref()?.core.apply.machine().tree()));
+        id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
+    }
+
+    /// Checks a node after its turn. `stable_since` is the time of the last disturbance, or `None` during the fault phase.
+    pub fn check_node(
+        &mut self,
+        machine: &Machine,
+        now: Nanos,
+        stable_since: Option<Nanos>,
+        oracles: &Oracles,
+        net: &VirtualNet,
+    ) -> Result<(), String> {
+        let Some(process) = &machine.process else { return Ok(()) };
+        let (replica, apply) = (process.core.order.replica(), &process.core.apply);
+        if replica.is_leader() {
+            self.leaderships.entry(replica.promised()).or_insert((machine.id, now));
+            if process.core.order.is_log_full() {
+                self.log_full_at = now;
+            }
+        }
+        let tree = apply.machine().tree();
+        if tree.zxid() > self.zxid {
+            tree.check_invariants().map_err(|error| format!("23: node {}: {error}", machine.id))?;
+            let (from, up_to) = (self.index.next(), apply.applied().next());
+            (self.zxid, self.index) = (tree.zxid(), apply.applied());
+            let ended_sessions: Vec<u64> =
+                self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
+            for id in ended_sessions {
+                let entry = self.sessions.remove(&id).expect("just listed");
+                self.end_zxids.insert(id, tree.zxid() as i64);
+                self.expired += u64::from(!entry.is_closing);
+                if entry.confirmed && !entry.is_closing {
+                    let epochs = (from.0..=up_to.0).filter_map(|index| oracles.epoch(Index(index))).collect();
+                    self.check_not_early(id, &entry, epochs, now, net)?;
+                }
+            }
+            self.sessions.values_mut().for_each(|entry| entry.confirmed = true);
+        }
+        match stable_since {
+            Some(stable_since) if replica.leader_epoch().is_some() => {
+                for (&id, entry) in &mut self.sessions {
+                    let logged_handshake = tree.last_handshake(id);
+                    if std::mem::replace(&mut entry.logged_handshake, logged_handshake) != logged_handshake {
+                        entry.last_contact = now;
+                    }
+                }
+                self.check_not_overdue(replica.promised(), stable_since, now)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Invariant 24: a session lasts at least one timeout after the start of the epoch, its last handshake and its last
+    /// heartbeat.
+    fn check_not_early(
+        &self,
+        id: u64,
+        entry: &SessionRecord,
+        epochs: Vec<Epoch>,
+        now: Nanos,
+        net: &VirtualNet,
+    ) -> Result<(), String> {
+        let leaderships: Option<Vec<(NodeId, Nanos)>> =
+            epochs.iter().map(|epoch| self.leaderships.get(epoch).copied()).collect();
+        let early_error = |event: &str, since: Nanos| {
+            let (elapsed, timeout_ms) = (now.since(since).as_millis(), self.timeout.as_millis());
+            Err(format!("24: session {id:x} of {timeout_ms} ms ends {elapsed} ms after {event}"))
+        };
+        if let Some((leader, since)) = leaderships.into_iter().flatten().min_by_key(|leadership| leadership.1)
+            && now.since(since) < self.min_timeout
+        {
+            return early_error(&format!("the reign of node {leader} began"), since);
+        }
+        if now.since(entry.handshake_at) < self.min_timeout {
+            return early_error("its handshake set out", entry.handshake_at);
+        }
+        let was_delivered = |heartbeat: &&Heartbeat| {
+            let elapsed = now.since(heartbeat.time);
+            epochs.iter().all(|epoch| *epoch == heartbeat.epoch)
+                && (net.disturbances(heartbeat.node), net.disturbances(heartbeat.leader))
+                    == heartbeat.disturbances
+                && elapsed < self.min_timeout
+                && elapsed > self.max_heartbeat_delay.plus(COMMIT_DELAY_MAX)
+        };
+        match entry.heartbeats.iter().rev().find(was_delivered) {
+            Some(heartbeat) => early_error(
+                &format!("node {} heard it, which reached leader {}", heartbeat.node, heartbeat.leader),
+                heartbeat.time,
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Invariant 24: without faults, no session outlives its timeout by much.
+    fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<(), String> {
+        let Some(&(leader, since)) = self.leaderships.get(&epoch) else { return Ok(()) };
+        let earliest = since.max(stable_since).max(self.log_full_at);
+        let is_overdue = |entry: &SessionRecord| {
+            now > entry.last_contact.max(earliest).plus(self.timeout).plus(EXPIRY_TOLERANCE)
+        };
+        match self.sessions.iter().find(|(_, entry)| entry.confirmed && is_overdue(entry)) {
+            None => Ok(()),
+            Some((id, entry)) => Err(format!(
+                "24: session {id:x} of {} ms lives {} ms after its last heartbeat, {} ms into the epoch of node {leader}",
+                self.timeout.as_millis(),
+                now.since(entry.last_contact).as_millis(),
+                now.since(since).as_millis()
+            )),
+        }
+    }
+
+    /// Updates the set of nodes that cannot reach a majority, even through other nodes.
+    pub fn track_partitions(&mut self, net: &VirtualNet, members: u8, now: Nanos) {
+        if self.link_changes == net.link_changes {
+            return;
+        }
+        self.link_changes = net.link_changes;
+        for node in (1..=members).map(NodeId) {
+            let mut reachable = vec![node];
+            let mut next = 0;
+            while let Some(&current) = reachable.get(next) {
+                next += 1;
+                let is_linked =
+                    |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
+                let neighbours: Vec<NodeId> = (1..=members)
+                    .map(NodeId)
+                    .filter(|other| !reachable.contains(other) && is_linked(other))
+                    .collect();
+                reachable.extend(neighbours);
+            }
+            if reachable.len() * 2 > usize::from(members) {
+                self.isolated_since.remove(&node);
+            } else {
+                self.isolated_since.entry(node).or_insert(now);
+            }
+        }
+    }
+
+    /// Invariant 25: a node that has had time to notice that it cannot reach a majority sends nothing to clients.
+    pub fn check_silent_if_isolated(&self, machine: &Machine, now: Nanos) -> Result<(), String> {
+        let Some(&since) = self.isolated_since.get(&machine.id) else { return Ok(()) };
+        let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
+        let elapsed = now.since(since.max(machine.paused_until));
+        match machine.slowdown == 1 && now.since(since) > detection_delay && elapsed > RESUME_GRACE {
+            true => Err(format!(
+                "25: node {} is cut off for {} ms and speaks to clients",
+                machine.id,
+                now.since(since).as_millis()
+            )),
+            false => Ok(()),
+        }
+    }
+}

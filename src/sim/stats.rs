@@ -1,0 +1,325 @@
+//! Coverage counters. They show which situations a run has actually tested.
+
+use std::fmt;
+
+use quorate_journal::RecoveryReport;
+use quorate_pipeline::node::CoreStages;
+
+use crate::run::Scenario;
+
+macro_rules! stats {
+    ($($(#[$doc:meta])* $field:ident,)*) => {
+        #[derive(Clone, Debug, Default)]
+        pub struct Stats {
+            $($(#[$doc])* pub $field: u64,)*
+        }
+
+        impl Stats {
+            pub fn add(&mut self, other: &Stats) {
+                $(self.$field += other.$field;)*
+            }
+        }
+    };
+}
+
+stats! {
+    events,
+    turns,
+    /// Faults injected. `crashes` counts the processes that they killed.
+    faults,
+    crashes,
+    crashes_in_recovery,
+    halts,
+    /// Clusters that raised their feature level. `too_old` counts the nodes that halted because their build did not support the
+    /// new level.
+    level_upgrades,
+    too_old,
+    /// Acknowledged operations. `unknown` counts the operations whose outcome stayed unknown.
+    acked,
+    unknown,
+    /// Writes rejected because no majority had disk space.
+    rejected_disk_full,
+    elections,
+    truncations,
+    /// Recoveries that found the end of the log torn.
+    torn_tails,
+    /// Repairs, by kind of damage.
+    repaired_bodies,
+    repaired_frames,
+    repaired_superblocks,
+    lost_slots_truncated,
+    lost_slots_replaced,
+    refetched_snapshots,
+    snapshots,
+    /// Completed checkpoints.
+    checkpoints,
+    checkpoints_abandoned,
+    /// Restarts caused by a damaged leaf that was found after the node had begun to serve.
+    damaged_leaf_restarts,
+    /// Leaves that were read with a blocking call.
+    blocking_reads,
+    evicted_leaves,
+    repaired_leaves,
+    /// Bytes of checkpoint deltas that members have received.
+    received_bytes,
+    installs,
+    wraps,
+    member_changes,
+    /// Reads whose leader changed before they were confirmed.
+    read_races,
+    lease_reads,
+    /// Histories that passed the revision check but exceeded the limit of the linearizability search.
+    searches_abandoned,
+    rejected_frames,
+    torn_writes,
+    /// Writes that landed after their process had died.
+    late_writes,
+    lost_writes,
+    misdirected,
+    flipped,
+    disk_errors,
+    leader_down_hints,
+    /// Requests that clients retried.
+    client_retries,
+    resends,
+    /// Disks restored from old copies.
+    disks_restored,
+    restored_disks_admitted,
+    all_copies_lost,
+    /// Worlds in which every node with a complete log lost its snapshot.
+    states_lost,
+    /// Worlds in which every snapshot was damaged at the end.
+    all_snapshots_lost,
+    /// For `--sessions`: responses, watch events, events delivered after a reconnect, resumed sessions and expired sessions.
+    session_replies,
+    session_events,
+    session_missed,
+    session_reconnects,
+    sessions_expired,
+    /// For native clients: responses, watch events, retried requests, watches cancelled by compaction, and expired leases and
+    /// sessions.
+    caller_replies,
+    caller_events,
+    caller_resent,
+    caller_compacted,
+    leases_expired,
+    /// Rejected messages and admin commands from non-members.
+    outsider_messages,
+    admin_commands_rejected,
+    /// For etcd clients: responses, watch events, progress notifications and lease renewals.
+    etcd_replies,
+    etcd_events,
+    etcd_progress,
+    leases_renewed,
+    /// For Consul clients: responses, results of blocking queries, expired sessions and checks, and probes.
+    consul_replies,
+    consul_blocking_replies,
+    consul_expired,
+    consul_probes,
+    /// For ZooKeeper clients in `--realms`: responses, watch events, removed container and TTL znodes, and failed multis.
+    zk_replies,
+    zk_events,
+    nodes_reaped,
+    multis_failed,
+    /// Worlds that correctly halted because damage and power loss left no copy of an uncommitted batch.
+    uncommitted_batches_lost,
+    /// Worlds in which damage to several disks destroyed committed data, and a node reported it.
+    election_deadlocks,
+    /// Reports that no node can lead.
+    alarms,
+    /// How often all members were killed and one returned alone.
+    outages,
+    /// Local reads that a node served shortly after startup while it had no leader, by door.
+    leaderless_native,
+    leaderless_etcd,
+    leaderless_consul,
+    leaderless_dns,
+}
+
+impl Stats {
+    /// Adds the counts of a recovery.
+    pub fn add_recovery(&mut self, report: &RecoveryReport) {
+        self.torn_tails += u64::from(report.truncation.is_some());
+        self.repaired_frames += report.frames_repaired;
+        self.repaired_superblocks += report.bad_superblocks;
+    }
+
+    /// Adds a process's counts when the process or the run ends.
+    pub fn add_process(&mut self, core: &CoreStages) {
+        let counts = core.order.replica().stats;
+        let checkpoints = &core.order.volume().checkpoints;
+        self.checkpoints += checkpoints.completed.read();
+        self.checkpoints_abandoned += checkpoints.abandoned.read();
+        self.blocking_reads += checkpoints.blocking_reads.read();
+        self.evicted_leaves += checkpoints.evicted_leaves.read();
+        self.repaired_leaves += checkpoints.repaired_leaves.read();
+        self.received_bytes += checkpoints.received_bytes.read();
+        self.elections += counts.elections;
+        self.alarms += counts.alarms;
+        self.truncations += counts.truncations;
+        self.repaired_bodies += counts.repairs;
+        self.lost_slots_truncated += counts.lost_slots_truncated;
+        self.lost_slots_replaced += counts.lost_slots_replaced;
+        self.installs += counts.installs;
+        self.snapshots += counts.snapshots;
+        self.refetched_snapshots += counts.refetches;
+        self.member_changes += counts.config_changes;
+        self.read_races += counts.reads_rejected;
+        self.lease_reads += counts.lease_reads;
+        self.leader_down_hints += counts.leader_down_hints;
+        self.outsider_messages += counts.outsider_messages;
+        self.resends += counts.resends;
+        self.rejected_frames += core.peers.counters().malformed.read();
+    }
+
+    /// The counters that must be above zero after a few hundred seeds.
+    pub fn required_counters(&self, scenario: Scenario) -> Vec<(&'static str, u64)> {
+        if scenario == Scenario::FirstSeconds {
+            return vec![
+                ("members that returned alone", self.outages),
+                ("snapshot installs", self.installs),
+                ("member changes", self.member_changes),
+                ("native reads answered without a leader", self.leaderless_native),
+                ("etcd reads answered without a leader", self.leaderless_etcd),
+                ("Consul reads answered without a leader", self.leaderless_consul),
+                ("DNS queries answered without a leader", self.leaderless_dns),
+                ("answers to native clients", self.caller_replies),
+                ("answers to etcd clients", self.etcd_replies),
+                ("answers to Consul clients", self.consul_replies),
+                ("answers to ZooKeeper clients", self.zk_replies),
+            ];
+        }
+        if scenario == Scenario::Outsiders {
+            return vec![
+                ("elections", self.elections),
+                ("snapshot installs", self.installs),
+                ("member changes", self.member_changes),
+                ("messages of strangers that were rejected", self.outsider_messages),
+                ("orders of removed members that were refused", self.admin_commands_rejected),
+            ];
+        }
+        if scenario == Scenario::Sessions {
+            return vec![
+                ("elections", self.elections),
+                ("snapshot installs", self.installs),
+                ("answers to sessions", self.session_replies),
+                ("events of watches", self.session_events),
+                ("events that were missed", self.session_missed),
+                ("sessions resumed", self.session_reconnects),
+                ("sessions that expired", self.sessions_expired),
+            ];
+        }
+        if scenario == Scenario::Etcd {
+            return vec![
+                ("elections", self.elections),
+                ("snapshot installs", self.installs),
+                ("answers to etcd's clients", self.etcd_replies),
+                ("events of their watches", self.etcd_events),
+                ("progress notifications", self.etcd_progress),
+                ("watches overtaken by compaction", self.caller_compacted),
+                ("leases renewed", self.leases_renewed),
+                ("leases and sessions that expired", self.leases_expired),
+            ];
+        }
+        if scenario == Scenario::Consul {
+            return vec![
+                ("elections", self.elections),
+                ("snapshot installs", self.installs),
+                ("answers to Consul's clients", self.consul_replies),
+                ("answers to blocking queries", self.consul_blocking_replies),
+                ("sessions and checks that expired", self.consul_expired),
+                ("probes of hosts and ports", self.consul_probes),
+            ];
+        }
+        if matches!(scenario, Scenario::Realms | Scenario::Cores) {
+            return vec![
+                ("elections", self.elections),
+                ("snapshot installs", self.installs),
+                ("answers to native clients", self.caller_replies),
+                ("events of their watches", self.caller_events),
+                ("requests that they sent again", self.caller_resent),
+                ("watches overtaken by compaction", self.caller_compacted),
+                ("leases and sessions that expired", self.leases_expired),
+                ("answers to ZooKeeper's clients", self.zk_replies),
+                ("events of their watches", self.zk_events),
+                ("containers and TTL nodes removed", self.nodes_reaped),
+                ("multis that failed", self.multis_failed),
+            ];
+        }
+        vec![
+            ("elections", self.elections),
+            ("truncations", self.truncations),
+            ("torn tails", self.torn_tails),
+            ("repaired bodies", self.repaired_bodies),
+            ("repaired frames", self.repaired_frames),
+            ("repaired superblock copies", self.repaired_superblocks),
+            ("damaged snapshots replaced", self.refetched_snapshots),
+            ("slots proven absent", self.lost_slots_truncated),
+            ("snapshots", self.snapshots),
+            ("of them, checkpoints", self.checkpoints),
+            ("checkpoints abandoned", self.checkpoints_abandoned),
+            ("leaves evicted", self.evicted_leaves),
+            ("leaves repaired by a peer", self.repaired_leaves),
+            ("bytes of differences", self.received_bytes),
+            ("snapshot installs", self.installs),
+            ("clusters raised to a new feature level", self.level_upgrades),
+            ("log wraps", self.wraps),
+            ("member changes", self.member_changes),
+            ("read-index races", self.read_races),
+            ("reads answered by the lease", self.lease_reads),
+            ("crashes in recovery", self.crashes_in_recovery),
+            ("writes that landed after their process", self.late_writes),
+            ("disks restored from old copies", self.disks_restored),
+            ("of them, disks that no member remembered", self.restored_disks_admitted),
+            ("batches of which all copies were lost", self.all_copies_lost),
+            ("clusters of which all snapshots were lost", self.all_snapshots_lost),
+            ("changes refused for lack of disk space", self.rejected_disk_full),
+        ]
+    }
+}
+
+impl fmt::Display for Stats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scenario = match (self.session_replies, self.caller_replies) {
+            _ if self.leaderless_native > 0 => Scenario::FirstSeconds,
+            (0, 0) => Scenario::Plain,
+            (0, _) if self.etcd_replies > 0 => Scenario::Etcd,
+            (0, _) if self.consul_replies > 0 => Scenario::Consul,
+            (0, _) => Scenario::Realms,
+            _ => Scenario::Sessions,
+        };
+        for (name, count) in self.required_counters(scenario) {
+            writeln!(f, "{count:>12} {name}")?;
+        }
+        let other_counters = [
+            ("operations answered", self.acked),
+            ("operations with unknown outcome", self.unknown),
+            ("faults injected", self.faults),
+            ("crashes", self.crashes),
+            ("torn writes", self.torn_writes),
+            ("lost writes", self.lost_writes),
+            ("misdirected reads and writes", self.misdirected),
+            ("flipped bits on disks", self.flipped),
+            ("disk errors", self.disk_errors),
+            ("nodes stopped by their disk", self.halts),
+            ("nodes stopped since their build was too old", self.too_old),
+            ("starts repeated because of a damaged leaf", self.damaged_leaf_restarts),
+            ("leaves read with a blocking call", self.blocking_reads),
+            ("frames refused", self.rejected_frames),
+            ("closed links taken as hints", self.leader_down_hints),
+            ("batches sent again", self.resends),
+            ("requests sent again by clients", self.client_retries),
+            ("lost batches settled by vote", self.lost_slots_replaced),
+            ("worlds that ended without a copy of an undecided batch", self.uncommitted_batches_lost),
+            ("worlds in which no node could lead", self.election_deadlocks),
+            ("reports that no node can lead", self.alarms),
+            ("worlds in which all complete logs lost their snapshots", self.states_lost),
+            ("searches given up", self.searches_abandoned),
+            ("events", self.events),
+        ];
+        for (name, count) in other_counters {
+            writeln!(f, "{count:>12} {name}")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,433 @@
+//! Faults that are timed to hit a node at a critical moment, which random timing would rarely do.
+
+use quorate_base::ports::File;
+use quorate_base::{Epoch, Index, Nanos, NodeId, PAGE};
+use quorate_pipeline::message::AdminRequest;
+use quorate_replica::Replica;
+
+use crate::atlas::Region;
+use crate::faults::SwarmConfig;
+use crate::inject::FaultStep;
+use crate::world::{Event, World};
+
+/// A state transition of a node, at which a `Trap` can inject a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trigger {
+    /// The node has truncated its log.
+    Truncated,
+    /// The first batch after a truncation is durable.
+    DurableAfterTruncation,
+    /// A peer's snapshot has replaced the node's log.
+    SnapshotInstalled,
+    /// The node has promised a higher epoch, perhaps not yet durably.
+    Promised,
+    /// The node is requesting votes.
+    Campaigning,
+    /// The node has won an election.
+    Elected,
+    /// The leader has committed a batch in its own epoch.
+    CommittedInEpoch,
+    /// The leader has proposed a membership change.
+    ChangeProposed,
+    /// The node has verified a snapshot.
+    SnapshotSaved,
+    /// The leader has sent `TimeoutNow` to the transferee.
+    TimeoutNowSent,
+}
+
+const TRIGGERS: [Trigger; 8] = [
+    Trigger::Truncated,
+    Trigger::DurableAfterTruncation,
+    Trigger::DurableAfterTruncation,
+    Trigger::SnapshotInstalled,
+    Trigger::Promised,
+    Trigger::Elected,
+    Trigger::ChangeProposed,
+    Trigger::SnapshotSaved,
+];
+
+/// The fault to inject at a `Trigger`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultAction {
+    PowerLoss,
+    Crash,
+    Isolate,
+    /// Partitions every other node that still considers itself the leader.
+    IsolateOldLeaders,
+    /// Pauses the given node for a while.
+    Pause(NodeId),
+}
+
+/// A pending fault that is injected when any node reaches `trigger`.
+#[derive(Clone, Debug)]
+pub struct Trap {
+    trigger: Trigger,
+    action: FaultAction,
+    /// How many more times the trap fires.
+    remaining: u32,
+    /// The maximum delay between the trigger and the fault.
+    max_delay_us: u64,
+}
+
+/// A replica's state at the last check. Triggers are detected by comparing it with the current state.
+#[derive(Clone, Debug, Default)]
+pub struct ObservedState {
+    boot: u64,
+    truncations: u64,
+    /// The first index after a truncation. `Trigger::DurableAfterTruncation` occurs when it is durable again.
+    truncated_at: Option<Index>,
+    installs: u64,
+    promised: Epoch,
+    campaign_epoch: Option<Epoch>,
+    leader_epoch: Option<Epoch>,
+    committed_epoch: Option<Epoch>,
+    pending_config: Option<Index>,
+    snapshot: Option<Index>,
+    transfer_epoch: Option<Epoch>,
+}
+
+impl ObservedState {
+    fn new(boot: u64, replica: &Replica) -> ObservedState {
+        let pending_config = Some(replica.log().config_index())
+            .filter(|index| replica.is_leader() && *index > replica.commit());
+        ObservedState {
+            boot,
+            truncations: replica.stats.truncations,
+            truncated_at: None,
+            installs: replica.stats.installs,
+            promised: replica.promised(),
+            campaign_epoch: replica.candidate_epoch(),
+            leader_epoch: replica.is_leader().then(|| replica.promised()),
+            committed_epoch: replica.leader_epoch(),
+            pending_config,
+            snapshot: replica.snapshots().last().map(|base| base.index),
+            transfer_epoch: replica.has_sent_timeout_now().then(|| replica.promised()),
+        }
+    }
+
+    /// Stores the new state and returns the triggers reached since the last check.
+    fn update(&mut self, current: ObservedState, replica: &Replica) -> Vec<Trigger> {
+        let mut truncated_at = self.truncated_at.filter(|index| *index <= replica.last_index().next());
+        let is_durable_again = truncated_at.is_some_and(|index| replica.durable() >= index);
+        if current.truncations > self.truncations {
+            truncated_at = Some(replica.last_index().next());
+        } else if is_durable_again {
+            truncated_at = None;
+        }
+        let conditions = [
+            (Trigger::Truncated, current.truncations > self.truncations),
+            (Trigger::DurableAfterTruncation, is_durable_again),
+            (Trigger::SnapshotInstalled, current.installs > self.installs),
+            (Trigger::Promised, current.promised > self.promised),
+            (Trigger::Campaigning, current.campaign_epoch > self.campaign_epoch),
+            (Trigger::Elected, current.leader_epoch > self.leader_epoch),
+            (Trigger::CommittedInEpoch, current.committed_epoch > self.committed_epoch),
+            (Trigger::ChangeProposed, current.pending_config > self.pending_config),
+            (Trigger::SnapshotSaved, current.snapshot > self.snapshot),
+            (Trigger::TimeoutNowSent, current.transfer_epoch > self.transfer_epoch),
+        ];
+        let is_same_boot = current.boot == self.boot;
+        *self = ObservedState { truncated_at, ..current };
+        conditions
+            .into_iter()
+            .filter(|(_, has_fired)| *has_fired && is_same_boot)
+            .map(|(trigger, _)| trigger)
+            .collect()
+    }
+}
+
+impl World {
+    fn set_trap(&mut self, trigger: Trigger, action: FaultAction, remaining: u32) {
+        let max_delay_us = 1 << self.fault_rng.between(0, 12);
+        self.traps.push(Trap { trigger, action, remaining, max_delay_us });
+    }
+
+    /// Fires the traps for the triggers that this node has just reached.
+    pub(super) fn fire_traps(&mut self, node: NodeId) {
+        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let Some(process) = &machine.process else { return };
+        let replica = process.core.order.replica();
+        let triggers = machine.observed_state.update(ObservedState::new(machine.boot, replica), replica);
+        let boot = machine.boot;
+        for trigger in triggers {
+            let Some(index) = self.traps.iter().position(|trap| trap.trigger == trigger) else { continue };
+            let Trap { action, max_delay_us, .. } = self.traps[index];
+            self.traps[index].remaining -= 1;
+            if self.traps[index].remaining == 0 {
+                self.traps.remove(index);
+            }
+            self.log(|| format!("node {node} has come to {trigger:?}: {action:?}"));
+            let delay = Nanos(1_000 * self.fault_rng.below(max_delay_us));
+            if matches!(action, FaultAction::IsolateOldLeaders | FaultAction::Pause(_)) {
+                self.apply_fault(node, boot, action); // Act before the node's message can arrive.
+            } else {
+                self.schedule(delay, Event::TargetedFault { node, boot, action });
+            }
+        }
+    }
+
+    pub(super) fn apply_fault(&mut self, node: NodeId, boot: u64, action: FaultAction) {
+        if self.machine(node).boot != boot || self.machine(node).process.is_none() || !self.is_fault_phase() {
+            return;
+        }
+        let duration = self.random_election_window();
+        match action {
+            FaultAction::PowerLoss => self.crash(node, true, false),
+            FaultAction::Crash => self.crash(node, false, false),
+            FaultAction::Isolate => self.isolate(&[node], duration),
+            FaultAction::Pause(transferee) => {
+                let SwarmConfig { heartbeat_ms, election_timeout_ms, .. } = self.swarm;
+                let duration = Nanos::from_millis(
+                    self.fault_rng.between(heartbeat_ms, (election_timeout_ms / 2).max(heartbeat_ms)),
+                );
+                self.pause(transferee, duration);
+            }
+            FaultAction::IsolateOldLeaders => {
+                let is_leader = |id: NodeId| {
+                    let process = self.machines[usize::from(id.0) - 1].process.as_ref();
+                    process.is_some_and(|process| process.core.order.replica().is_leader())
+                };
+                let all_nodes: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
+                let old_leaders: Vec<NodeId> =
+                    all_nodes.into_iter().filter(|&id| id != node && is_leader(id)).collect();
+                self.isolate(&old_leaders, duration);
+            }
+        }
+    }
+
+    fn random_election_window(&mut self) -> Nanos {
+        Nanos::from_millis(
+            self.fault_rng.between(self.swarm.election_timeout_ms * 2, self.swarm.election_timeout_ms * 6),
+        )
+    }
+
+    pub(super) fn set_random_trap(&mut self) {
+        let (trigger, action) = (
+            *self.fault_rng.pick(&TRIGGERS),
+            *self.fault_rng.pick(&[FaultAction::PowerLoss, FaultAction::Crash, FaultAction::Isolate]),
+        );
+        self.set_trap(trigger, action, 1);
+    }
+
+    pub(super) fn trap_new_leaders(&mut self) {
+        let trigger = *self.fault_rng.pick(&[Trigger::Elected, Trigger::CommittedInEpoch]);
+        let action = *self.fault_rng.pick(&[FaultAction::PowerLoss, FaultAction::Isolate]);
+        let remaining = self.fault_rng.between(1, 3) as u32;
+        self.set_trap(trigger, action, remaining);
+    }
+
+    /// Sets a trap that may stop a leader before it commits a membership change.
+    pub(super) fn trap_member_change(&mut self) {
+        let action =
+            *self.fault_rng.pick(&[FaultAction::Isolate, FaultAction::Isolate, FaultAction::PowerLoss]);
+        self.set_trap(Trigger::ChangeProposed, action, 1);
+    }
+
+    pub(super) fn isolate_with_stalled_disk(&mut self, leader: NodeId) {
+        let duration = self.random_election_window();
+        let disk = &mut self.machine(leader).disk;
+        disk.options.stall_chance = disk.options.stall_chance.max(0.3);
+        self.isolate(&[leader], duration);
+        self.schedule(
+            duration.plus(Nanos::from_millis(20)),
+            Event::FaultStep(FaultStep::RestoreDisk(leader)),
+        );
+        if self.fault_rng.chance(0.5) {
+            self.trap_new_leaders();
+        }
+        if self.fault_rng.chance(0.5) {
+            // Kill the new leader just when the old one returns.
+            self.schedule(duration, Event::LeaderFault(FaultAction::PowerLoss));
+        }
+    }
+
+    pub(super) fn isolate_with_unsynced_tail(&mut self, leader: NodeId) {
+        let election_timeout = self.swarm.election_timeout_ms;
+        let duration =
+            Nanos::from_millis(self.fault_rng.between(election_timeout * 3 / 2, election_timeout * 3));
+        let tears_writes = self.fault_rng.chance(0.5);
+        let options = &mut self.machine(leader).disk.options;
+        if tears_writes {
+            (options.latency_factor, options.tear_chance) = (30, 1.0);
+        } else {
+            options.stall_chance = 1.0;
+        }
+        self.isolate(&[leader], duration);
+        self.schedule(
+            duration.plus(Nanos::from_millis(20)),
+            Event::FaultStep(FaultStep::RestoreDisk(leader)),
+        );
+        if tears_writes {
+            let (boot, delay) =
+                (self.machine(leader).boot, Nanos(1_000 * self.fault_rng.between(500, 8_000)));
+            self.schedule(delay, Event::TargetedFault { node: leader, boot, action: FaultAction::PowerLoss });
+        }
+    }
+
+    pub(super) fn inject_late_write(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let election_timeout = self.swarm.election_timeout_ms;
+        let duration =
+            Nanos::from_millis(self.fault_rng.between(election_timeout * 5 / 2, election_timeout * 4));
+        let delay = Nanos::from_millis(self.fault_rng.between(election_timeout / 2, election_timeout * 2));
+        self.machine(leader).disk.options.delay_writes_until = Some(self.now.plus(duration).plus(delay));
+        self.isolate(&[leader], duration);
+        self.schedule(duration, Event::FaultStep(FaultStep::RestoreDisk(leader)));
+    }
+
+    pub(super) fn inject_two_leaders(&mut self, leader: NodeId) {
+        self.set_trap(Trigger::Campaigning, FaultAction::IsolateOldLeaders, 1);
+        let candidates = (1..=self.swarm.voters).map(NodeId).filter(|&id| id != leader);
+        let candidates: Vec<NodeId> = candidates.collect();
+        let transferee = self.fault_rng.pick(&candidates);
+        // In half of the cases, pause the transferee before it can take over.
+        let transferee = Some(*transferee).filter(|_| self.fault_rng.chance(0.5));
+        if let Some(transferee) = transferee {
+            self.set_trap(Trigger::TimeoutNowSent, FaultAction::Pause(transferee), 1);
+        }
+        self.send_admin_request(leader, AdminRequest::TransferLeadership(transferee));
+    }
+
+    /// Delays `node`'s messages to the leader while the others hold two elections without it.
+    pub(super) fn delay_follower_messages(&mut self, node: NodeId, leader: NodeId) {
+        if node == leader {
+            return;
+        }
+        let duration = self.random_election_window();
+        let until = self.now.plus(duration);
+        self.net.stall(node, leader, until);
+        let others: Vec<NodeId> = self.machines.iter().map(|m| m.id).filter(|&id| id != node).collect();
+        let outbound_links = others.iter().filter(|&&id| id != leader).map(|&id| (node, id));
+        let links = others.iter().map(|&id| (id, node)).chain(outbound_links).collect();
+        self.cut_links(links, duration.plus(Nanos::from_millis(self.swarm.election_timeout_ms)));
+        self.send_admin_request(leader, AdminRequest::TransferLeadership(None));
+        self.schedule(Nanos(duration.0 / 2), Event::FaultStep(FaultStep::TransferBack(leader)));
+    }
+
+    /// Step 1 of `Fault::ForgottenLease`: pauses the clients, so that all logs become equal.
+    pub(super) fn begin_lease_fault(&mut self, leader: NodeId) {
+        let is_running_follower =
+            |id: &NodeId| *id != leader && self.machines[usize::from(id.0) - 1].process.is_some();
+        let others: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(is_running_follower).collect();
+        if others.len() + 1 < usize::from(self.swarm.voters) {
+            return;
+        }
+        let follower = *self.fault_rng.pick(&others);
+        self.quiet_until = self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
+        self.schedule(
+            Nanos::from_millis(50),
+            Event::FaultStep(FaultStep::PartitionFollower(leader, follower)),
+        );
+    }
+
+    /// Step 2: partitions one follower from the leader. That follower will campaign, and the others will reject its vote
+    /// requests.
+    pub(super) fn partition_follower(&mut self, leader: NodeId, follower: NodeId) {
+        let election_timeout = self.swarm.election_timeout_ms;
+        self.cut_links(
+            vec![(leader, follower), (follower, leader)],
+            Nanos::from_millis(4 * election_timeout),
+        );
+        self.schedule(
+            Nanos::from_millis(5 * election_timeout / 2),
+            Event::FaultStep(FaultStep::RestartFollowers(leader, follower)),
+        );
+    }
+
+    /// Step 3: restarts the other followers and partitions the leader.
+    pub(super) fn restart_followers(&mut self, leader: NodeId, follower: NodeId) {
+        if self.leader() != Some(leader) {
+            return;
+        }
+        let is_running_follower =
+            |m: &&crate::machine::Machine| m.process.is_some() && m.id != leader && m.id != follower;
+        let followers: Vec<NodeId> = self.machines.iter().filter(is_running_follower).map(|m| m.id).collect();
+        for node in followers {
+            self.stats.crashes += 1;
+            self.kill(node, false);
+            let delay = Nanos(1_000 * self.fault_rng.between(100, 3_000));
+            self.start_after(node, delay);
+        }
+        self.isolate(&[leader], Nanos::from_millis(2 * self.swarm.election_timeout_ms));
+    }
+
+    pub(super) fn transfer_back(&mut self, node: NodeId) {
+        if let Some(leader) = self.leader().filter(|&leader| leader != node) {
+            self.send_admin_request(leader, AdminRequest::TransferLeadership(Some(node)));
+        }
+    }
+
+    // Disks.
+
+    pub(super) fn corrupt_tail(&mut self, node: NodeId) {
+        // Damage only a committed batch. An uncommitted one may have no other copy, so its outcome could never be determined.
+        let committed = self.oracles.commit_index();
+        let index = self.replica_of(node).map(|replica| replica.durable().min(committed));
+        if index.is_some_and(|index| self.corrupt_batch(node, index, false)) {
+            self.corrupted_node = Some(node);
+            self.crash(node, true, false);
+        }
+    }
+
+    pub(super) fn corrupt_body_and_frame(&mut self, node: NodeId) {
+        let durable_index = self.machine(node).disk.durability.durable_index;
+        let Some(replica) = self.replica_of(node) else { return };
+        let (base, up_to) = (replica.log().base().index, replica.durable().min(durable_index));
+        for _ in 0..20 {
+            let index = Index(self.fault_rng.between(base.0, up_to.0.max(base.0)));
+            if self.corrupt_batch(node, index, true) {
+                if self.fault_rng.chance(0.5) {
+                    self.crash(node, true, false);
+                }
+                return;
+            }
+        }
+    }
+
+    /// Corrupts a node's base snapshot, if the fault atlas permits it and all other nodes are healthy. Returns false if no node
+    /// qualifies.
+    pub(super) fn corrupt_snapshot(&mut self) -> bool {
+        let base = |node: NodeId| Some(self.replica_of(node)?.log().base().index).filter(|index| index.0 > 0);
+        let is_eligible = |&(node, index): &(NodeId, Index)| {
+            let disk = &self.machines[usize::from(node.0) - 1].disk;
+            disk.can_damage(File::Snapshot(index), 0, PAGE) && self.are_others_healthy(node)
+        };
+        let all_nodes = (1..=self.swarm.voters).map(NodeId);
+        let candidates: Vec<(NodeId, Index)> =
+            all_nodes.filter_map(|node| Some((node, base(node)?))).filter(is_eligible).collect();
+        if candidates.is_empty() {
+            return false;
+        }
+        let (node, index) = *self.fault_rng.pick(&candidates);
+        let offset = self.fault_rng.below(64);
+        self.machine(node).disk.flip_bit(File::Snapshot(index), offset, 3);
+        self.log(|| format!("  snapshot {index} of node {node}"));
+        self.crash(node, true, false);
+        true
+    }
+
+    pub(super) fn replica_of(&self, node: NodeId) -> Option<&Replica> {
+        Some(self.machines[usize::from(node.0) - 1].process.as_ref()?.core.order.replica())
+    }
+
+    /// Flips a bit in a batch's body, and optionally in its frame, if the fault atlas permits it. Returns whether the batch was
+    /// corrupted.
+    fn corrupt_batch(&mut self, node: NodeId, index: Index, include_frame: bool) -> bool {
+        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let location = machine.process.as_ref().and_then(|process| process.core.store.log().location(index));
+        let Some(location) = location else { return false };
+        let atlas = &machine.disk.atlas;
+        let allowed = atlas.allows_region(Region::Body(index.0))
+            && (!include_frame || atlas.allows_region(Region::Frame(index.0)));
+        if allowed {
+            let file = File::Segment(location.file);
+            let disk = &mut machine.disk;
+            disk.flip_bit(file, location.body_offset() + self.fault_rng.below(64), 3);
+            if include_frame {
+                disk.flip_bit(file, location.frame_offset() + self.fault_rng.below(64), 5);
+            }
+            self.log(|| format!("  batch {index} of node {node}"));
+        }
+        allowed
+    }
+}

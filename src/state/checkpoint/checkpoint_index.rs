@@ -1,0 +1,210 @@
+//! The in-memory metadata of the newest checkpoint, on which the next checkpoint builds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::index::decode_record;
+use super::manifest::Manifest;
+use super::repair::DamageSearch;
+use super::runs::{MergeStep, RunMerger};
+use super::{Location, PartId};
+use crate::Table;
+use crate::table::{Builder, FIRST_GENERATION, KeyList};
+
+/// The maximum number of entries that one step loads from the runs into the index.
+const MERGES_PER_STEP: usize = 2048;
+/// The size of the bitmap `CleanerPass::filter`.
+const FILTER_BITS: usize = 1 << 16;
+
+pub struct CheckpointIndex {
+    pub(super) manifest: Manifest,
+    /// The entries of all leaves. The writer updates them in place while a checkpoint is in progress.
+    pub(super) index: Table,
+    /// The runs from which `index` is still being built after startup. The node serves clients meanwhile.
+    pub(super) pending_load: Option<Box<(RunMerger, Builder)>>,
+    /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks are applied last to first.
+    pub(super) undo: Vec<Vec<u8>>,
+    pub(super) usage: ExtentUsage,
+    /// The current generation of all tables. A table with a different generation has replaced the table that the index describes.
+    pub(super) generation: u32,
+    /// The newest generation on disk for each table. A table that is not listed must be written in full.
+    pub(super) saved_generations: BTreeMap<PartId, u32>,
+    /// Former first keys of leaves, whose index entries may be stale. They are kept until a checkpoint succeeds.
+    pub(super) stale_keys: Vec<(PartId, KeyList)>,
+    pub(super) cleaner_pass: Option<CleanerPass>,
+    /// Extents that are unreadable or corrupt.
+    pub(super) damaged_extents: BTreeSet<u64>,
+    pub(super) search: DamageSearch,
+}
+
+/// One pass of the *cleaner* over the index, which may span several checkpoints. As in a log-structured file system, the cleaner
+/// frees sparsely used *victim* extents by rewriting their live leaves.
+#[derive(Clone)]
+pub(super) struct CleanerPass {
+    /// The numbers of the extents to free, sorted.
+    victims: Vec<u64>,
+    /// A bitmap of the victims' numbers modulo `FILTER_BITS`. It rules out most extents without a binary search.
+    filter: Vec<u64>,
+    /// The live bytes in the victims at the start of the pass.
+    pub live_bytes: u64,
+    /// The last key of the index that the cleaner has visited.
+    pub last_key: Vec<u8>,
+}
+
+impl CleanerPass {
+    fn new(mut victims: Vec<u64>, live_bytes: u64) -> CleanerPass {
+        victims.sort_unstable();
+        let mut filter = vec![0; FILTER_BITS / 64];
+        victims.iter().for_each(|extent| filter[*extent as usize % FILTER_BITS / 64] |= 1 << (extent % 64));
+        CleanerPass { victims, filter, live_bytes, last_key: Vec::new() }
+    }
+
+    #[inline]
+    pub fn should_move(&self, location: Location, extent_bytes: u64) -> bool {
+        let in_filter =
+            |extent: &u64| self.filter[*extent as usize % FILTER_BITS / 64] >> (extent % 64) & 1 == 1;
+        location
+            .extents(extent_bytes)
+            .filter(in_filter)
+            .any(|extent| self.victims.binary_search(&extent).is_ok())
+    }
+}
+
+/// Tracks the live bytes of each extent.
+#[derive(Clone)]
+pub(super) struct ExtentUsage {
+    pub extent_bytes: u64,
+    /// Pairs of extent number and live bytes, sorted by number.
+    pub extents: Vec<(u64, u64)>,
+    /// Caches positions in `extents` by the low bits of the extent number, because startup looks up the extent of every leaf.
+    hints: Vec<u32>,
+}
+
+impl ExtentUsage {
+    pub fn new(extent_bytes: u64, extents: Vec<(u64, u64)>) -> ExtentUsage {
+        ExtentUsage { extent_bytes, hints: vec![0; (4 * extents.len()).next_power_of_two()], extents }
+    }
+
+    /// Counts `location` as live. Returns the position of its first extent, or `None` if any of its extents is not listed.
+    #[inline]
+    pub fn add(&mut self, location: Location) -> Option<usize> {
+        self.update(location, |used_bytes, bytes| *used_bytes += bytes)
+    }
+
+    pub fn remove(&mut self, location: Location) {
+        self.update(location, |used_bytes, bytes| *used_bytes -= bytes)
+            .expect("a strip is listed while it is in use");
+    }
+
+    #[inline]
+    fn update(&mut self, location: Location, update: impl Fn(&mut u64, u64)) -> Option<usize> {
+        let (numbers, size) = (location.extents(self.extent_bytes), self.extent_bytes);
+        let slot = numbers.start as usize & (self.hints.len() - 1);
+        let hint = &mut self.hints[slot];
+        if self.extents.get(*hint as usize).is_none_or(|extent| extent.0 != numbers.start) {
+            *hint = self.extents.binary_search_by_key(&numbers.start, |extent| extent.0).ok()? as u32;
+        }
+        let first = *hint as usize;
+        for (index, number) in (first..).zip(numbers) {
+            let (_, used_bytes) = self.extents.get_mut(index).filter(|extent| extent.0 == number)?;
+            update(used_bytes, location.end().min((number + 1) * size) - location.offset.max(number * size));
+        }
+        Some(first)
+    }
+}
+
+impl CheckpointIndex {
+    /// Creates an empty index, for a state that has no checkpoint yet.
+    pub fn new(extent_bytes: u64) -> CheckpointIndex {
+        CheckpointIndex {
+            manifest: Manifest::default(),
+            index: Table::new(),
+            pending_load: None,
+            undo: Vec::new(),
+            usage: ExtentUsage::new(extent_bytes, Vec::new()),
+            generation: FIRST_GENERATION,
+            saved_generations: BTreeMap::new(),
+            stale_keys: Vec::new(),
+            cleaner_pass: None,
+            damaged_extents: BTreeSet::new(),
+            search: DamageSearch::default(),
+        }
+    }
+
+    /// The total size of the extents that the newest checkpoint uses.
+    pub fn bytes(&self) -> u64 {
+        self.usage.extents.len() as u64 * self.usage.extent_bytes
+    }
+
+    /// The number of damaged extents that the newest checkpoint uses.
+    pub fn damaged_count(&self) -> usize {
+        let is_used =
+            |number: &&u64| self.usage.extents.binary_search_by_key(*number, |extent| extent.0).is_ok();
+        self.damaged_extents.iter().filter(is_used).count()
+    }
+
+    /// Whether `merge` has work left, which must finish before the next checkpoint begins.
+    pub fn is_merging(&self) -> bool {
+        self.pending_load.is_some() || !self.undo.is_empty()
+    }
+
+    /// Does one step of loading the index after startup, or of rolling it back after an abandoned checkpoint.
+    pub fn merge(&mut self) {
+        if let Some(mut pending_load) = self.pending_load.take() {
+            let (runs, index) = &mut *pending_load;
+            let has_more = (0..MERGES_PER_STEP).all(|_| {
+                let is_entry =
+                    matches!(runs.advance().expect("the opening has checked them"), MergeStep::Entry);
+                is_entry && index.push(runs.entry().0, runs.entry().1).is_ok()
+            });
+            match has_more {
+                true => self.pending_load = Some(pending_load),
+                false => self.index = pending_load.1.finish(),
+            }
+        }
+        let (chunk, mut key) = (self.undo.pop().unwrap_or_default(), Vec::new());
+        let mut rest = &chunk[..];
+        while let Some(value) = decode_record(&mut rest, &mut key) {
+            _ = if value.is_empty() {
+                self.index.remove(&key)
+            } else {
+                self.index.put(crate::TableKey::for_index(&key), value)
+            };
+        }
+    }
+
+    /// Chooses victims, emptiest extent first, until the checkpoint would fit into `disk_limit`. The limit is clamped to between
+    /// 1.25 and 1.8 times the live bytes. At 1.8, cleaning adds a third more writes under random overwrites. Below 1.25, it would
+    /// saturate the disk.
+    ///
+    /// The next checkpoint rewrites `changed_bytes` of leaves. If space is tight, the plan accounts for the garbage that this
+    /// creates.
+    pub(super) fn plan_cleaner_pass(&self, disk_limit: u64, changed_bytes: u64) -> Option<CleanerPass> {
+        let size = self.usage.extent_bytes;
+        let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
+        let changed_bytes =
+            if self.bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
+        let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
+        let mut surplus = (self.bytes() + changed_bytes)
+            .saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
+        let (mut victims, mut bytes) = (Vec::new(), 0);
+        if surplus >= size {
+            // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.
+            let index_extents: BTreeSet<u64> =
+                self.manifest.index_chunks().flat_map(|location| location.extents(size)).collect();
+            let mut extents = self.usage.extents.clone();
+            extents.sort_unstable_by_key(|&(number, used_bytes)| (used_bytes, number));
+            for (number, used_bytes) in
+                extents.into_iter().filter(|(number, _)| !index_extents.contains(number))
+            {
+                let used_bytes = surviving_bytes(used_bytes);
+                if surplus == 0 || used_bytes > size / 4 * 3 {
+                    break;
+                }
+                surplus = surplus.saturating_sub(size - used_bytes);
+                victims.push(number);
+                bytes += used_bytes;
+            }
+        }
+        (!victims.is_empty()).then(|| CleanerPass::new(victims, bytes))
+    }
+}

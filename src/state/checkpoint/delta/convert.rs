@@ -1,0 +1,97 @@
+//! Converts a snapshot into a delta while the snapshot is being read. Leaves go to a checkpoint as soon as they are built, so a
+//! node can restore a backup that is larger than its memory.
+
+use quorate_base::checksum::hash64;
+
+use super::Item;
+use crate::checkpoint::index::{Entry, RecordEncoder};
+use crate::checkpoint::manifest::{HistoryBlock, Manifest, Part};
+use crate::checkpoint::{Location, PartId, SummaryFn};
+use crate::snapshot::{LoadedPart, Loader};
+use crate::table::{LeafImage, LeafRef};
+
+pub struct SnapshotConverter {
+    /// The snapshot's log index.
+    index: u64,
+    tables: Vec<(PartId, Option<SummaryFn>)>,
+    /// The last table whose leaves were all taken.
+    last_finished: Option<PartId>,
+}
+
+impl SnapshotConverter {
+    pub fn new(index: u64, tables: Vec<(PartId, Option<SummaryFn>)>) -> SnapshotConverter {
+        SnapshotConverter { index, tables, last_finished: None }
+    }
+
+    fn summary_fn(&self, id: PartId) -> Option<SummaryFn> {
+        self.tables.iter().find(|table| table.0 == id)?.1
+    }
+
+    /// Returns a delta part with the leaves that the loader has built since the last call.
+    pub fn take_leaves(&mut self, loader: &mut Loader) -> Vec<u8> {
+        let mut part = Vec::new();
+        for (realm, table_number, loaded) in loader.parts() {
+            if let (LoadedPart::Table(table), id) = (loaded, [*realm, *table_number])
+                && self.last_finished < Some(id)
+            {
+                self.last_finished = Some(id);
+                self.encode_leaves(id, table.images_from(&[], usize::MAX).unwrap_or_default(), &mut part);
+            }
+        }
+        loader.take_leaves().into_iter().for_each(|(id, images)| self.encode_leaves(id, images, &mut part));
+        part
+    }
+
+    fn encode_leaves(&self, id: PartId, images: Vec<LeafImage>, out: &mut Vec<u8>) {
+        let (mut bytes, mut summaries, mut key) = (Vec::new(), RecordEncoder::default(), Vec::new());
+        for image in images.into_iter().filter(|image| image.count() > 0) {
+            bytes.clear();
+            let checksum = image.encode(&mut bytes);
+            let leaf_ref = LeafRef {
+                location: Location { offset: 0, len: bytes.len() as u32, checksum },
+                records: image.count() as u32,
+            };
+            summaries.summarize_leaf(id, &image, self.summary_fn(id), &mut key);
+            let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes }.to_vec();
+            Item::Leaf { key: &key, entry: &entry, bytes: &bytes }.encode(out);
+        }
+    }
+
+    /// Returns the remaining delta parts. Call this after the loader has finished and `take_leaves` has drained it.
+    pub fn finish(&self, loader: &Loader) -> Vec<Vec<u8>> {
+        let (mut parts, mut manifest) = (Vec::new(), Manifest::default());
+        for (realm, table_number, loaded) in loader.parts() {
+            let (id, (count, digest)) = ([*realm, *table_number], loaded.count_and_digest());
+            if let LoadedPart::History(history) = loaded {
+                parts.extend(history.freeze().map(|block| {
+                    let (bytes, mut part) = ([block.ends.as_flattened(), &block.bytes].concat(), Vec::new());
+                    let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
+                    let (first, entries) = (block.first, block.ends.len() as u64);
+                    Item::Block(
+                        HistoryBlock {
+                            id,
+                            first_entry: first,
+                            entries,
+                            modified_index: self.index,
+                            location,
+                        },
+                        &bytes,
+                    )
+                    .encode(&mut part);
+                    part
+                }));
+            }
+            manifest.parts.push(Part {
+                id,
+                has_summaries: self.summary_fn(id).is_some(),
+                count,
+                bytes: loaded.bytes(),
+                digest,
+            });
+        }
+        let mut last = Vec::new();
+        [Item::Header(&manifest.encode()), Item::End].iter().for_each(|item| item.encode(&mut last));
+        parts.push(last);
+        parts
+    }
+}

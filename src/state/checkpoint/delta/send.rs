@@ -1,0 +1,218 @@
+//! Builds the parts of a delta from a checkpoint on disk, without using the in-memory state.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use quorate_base::checksum::hash64;
+
+use super::Item;
+use crate::checkpoint::index::{Entry, MALFORMED};
+use crate::checkpoint::manifest::Manifest;
+use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger};
+use crate::checkpoint::{CorruptionError, Location, PartId, ReadRequest, ReadTag, ReadTask};
+use crate::table::{LeafDecoder, LeafRef};
+
+/// The maximum number of index entries that one step visits.
+const VISITS_PER_STEP: usize = 4096;
+
+/// Produces the parts of a delta on request. The parts depend only on the checkpoint and `base_index`, so a new sender can resume
+/// an interrupted transfer.
+pub struct DeltaSender {
+    manifest: Manifest,
+    base_index: u64,
+    /// The target size of a part. A part also ends after `part_bytes / 4` visited entries, so that the receiver sees progress.
+    part_bytes: usize,
+    runs: RunMerger,
+    /// Whether planning is blocked on the read of an index chunk.
+    is_waiting: bool,
+    /// The table of the last item, if that item is a `Keep`.
+    keep_table: Option<PartId>,
+    /// The number of history blocks planned so far. `None` until all leaves are planned.
+    planned_blocks: Option<usize>,
+    is_finished: bool,
+    /// The part that is being planned. `part_number` and `visited_entries` refer to this part.
+    current_part: PartPlan,
+    part_number: u64,
+    visited_entries: usize,
+    requested_parts: BTreeSet<u64>,
+    /// Parts that wait for their reads.
+    planned_parts: BTreeMap<u64, PartPlan>,
+    reads: VecDeque<ReadRequest>,
+    zeros: Vec<u8>,
+    decoder: LeafDecoder,
+}
+
+#[derive(Default)]
+struct PartPlan {
+    bytes: Vec<u8>,
+    /// The offsets in `bytes` that reads must fill. `records == 0` marks a history block.
+    holes: Vec<(LeafRef, usize)>,
+    pending_reads: usize,
+}
+
+impl DeltaSender {
+    pub fn new(manifest: &[u8], extent_bytes: u64, base_index: u64) -> Result<DeltaSender, CorruptionError> {
+        let (manifest, mut current_part) = (Manifest::decode(manifest)?, PartPlan::default());
+        Item::Header(&Manifest { parts: manifest.parts.clone(), ..Manifest::default() }.encode())
+            .encode(&mut current_part.bytes);
+        Ok(DeltaSender {
+            runs: RunMerger::new(&manifest.runs),
+            manifest,
+            base_index,
+            part_bytes: extent_bytes as usize,
+            is_waiting: false,
+            keep_table: None,
+            planned_blocks: None,
+            is_finished: false,
+            current_part,
+            part_number: 0,
+            visited_entries: 0,
+            requested_parts: BTreeSet::new(),
+            planned_parts: BTreeMap::new(),
+            reads: VecDeque::new(),
+            zeros: Vec::new(),
+            decoder: LeafDecoder::default(),
+        })
+    }
+
+    /// Requests a part. Returns false if the sender has already passed that part.
+    pub fn request_part(&mut self, part_number: u64) -> bool {
+        if part_number >= self.part_number {
+            self.requested_parts.insert(part_number);
+        }
+        part_number >= self.part_number || self.planned_parts.contains_key(&part_number)
+    }
+
+    /// The number of parts that were requested but not yet returned.
+    pub fn pending_parts(&self) -> usize {
+        self.requested_parts.len() + self.planned_parts.len()
+    }
+
+    /// Whether `step` has something to do.
+    pub fn has_work(&self) -> bool {
+        !self.requested_parts.is_empty() && !self.is_waiting && !self.is_finished
+    }
+
+    /// Does a bounded amount of planning for the current part.
+    pub fn step(&mut self) -> Result<(), CorruptionError> {
+        for _ in 0..VISITS_PER_STEP {
+            match self.planned_blocks {
+                None => self.plan_leaf()?,
+                Some(index) => self.plan_block(index),
+            }
+            if self.is_waiting {
+                break;
+            }
+            if self.current_part.bytes.len() >= self.part_bytes
+                || 4 * self.visited_entries >= self.part_bytes
+                || self.is_finished
+            {
+                self.finish_part();
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn plan_leaf(&mut self) -> Result<(), CorruptionError> {
+        match self.runs.advance()? {
+            MergeStep::Wait => self.is_waiting = true,
+            MergeStep::End => self.planned_blocks = Some(0),
+            MergeStep::Entry => {
+                let (key, entry) = self.runs.entry();
+                let (Entry { leaf_ref, modified_index, .. }, id) =
+                    (Entry::decode(entry).ok_or(MALFORMED)?, key.first_chunk());
+                self.visited_entries += 1;
+                if modified_index > self.base_index {
+                    self.keep_table = None;
+                    self.zeros.resize(leaf_ref.location.len as usize, 0);
+                    self.current_part.push(&Item::Leaf { key, entry, bytes: &self.zeros }, leaf_ref);
+                } else if std::mem::replace(&mut self.keep_table, id.copied()) != id.copied() {
+                    Item::Keep(key).encode(&mut self.current_part.bytes);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn plan_block(&mut self, index: usize) {
+        self.planned_blocks = Some(index + 1);
+        match self.manifest.blocks.get(index) {
+            Some(&block) if block.modified_index > self.base_index => {
+                self.zeros.resize(block.location.len as usize, 0);
+                self.current_part
+                    .push(&Item::Block(block, &self.zeros), LeafRef { location: block.location, records: 0 });
+            }
+            Some(&block) => Item::Block(block, &[]).encode(&mut self.current_part.bytes),
+            None => {
+                Item::End.encode(&mut self.current_part.bytes);
+                self.is_finished = true;
+            }
+        }
+    }
+
+    /// Ends the current part. Queues its reads if the part was requested, and otherwise discards it.
+    fn finish_part(&mut self) {
+        let (mut plan, part_number) = (std::mem::take(&mut self.current_part), self.part_number);
+        (self.part_number, self.visited_entries) = (part_number + 1, 0);
+        if !self.requested_parts.remove(&part_number) {
+            return;
+        }
+        plan.holes.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
+        let mut first = 0;
+        for run in plan.holes.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
+            let (offset, end) = (run[0].0.location.offset, run[run.len() - 1].0.location.end());
+            self.reads.push_back(ReadRequest {
+                offset,
+                len: (end - offset) as usize,
+                tag: ReadTag::Leaves(part_number, first),
+            });
+            (first, plan.pending_reads) = (first + run.len(), plan.pending_reads + 1);
+        }
+        self.planned_parts.insert(part_number, plan);
+    }
+
+    /// The next part that is complete, with its number.
+    pub fn next_part(&mut self) -> Option<(u64, Vec<u8>)> {
+        let (part_number, plan) =
+            self.planned_parts.first_entry().filter(|first| first.get().pending_reads == 0)?.remove_entry();
+        Some((part_number, plan.bytes))
+    }
+}
+
+impl PartPlan {
+    fn push(&mut self, item: &Item<'_>, leaf_ref: LeafRef) {
+        item.encode(&mut self.bytes);
+        self.holes.push((leaf_ref, self.bytes.len() - leaf_ref.location.len as usize));
+    }
+}
+
+impl ReadTask for DeltaSender {
+    fn next_read(&mut self) -> Option<ReadRequest> {
+        self.runs.next_read(READ_AHEAD).or_else(|| self.reads.pop_front())
+    }
+
+    fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
+        let (part_number, first) = match read.tag {
+            ReadTag::IndexChunk(run, index) => {
+                return self.runs.on_read(run, index, bytes).map(|()| self.is_waiting = false);
+            }
+            ReadTag::Leaves(part_number, first) => (part_number, first),
+            ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
+        };
+        let plan =
+            self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
+        let is_read = |location: Location| location.offset < read.offset + read.len as u64;
+        for &(leaf_ref, hole_offset) in
+            plan.holes[first..].iter().take_while(|(leaf_ref, _)| is_read(leaf_ref.location))
+        {
+            let bytes = leaf_ref.location.slice(read.offset, bytes);
+            match leaf_ref.records {
+                0 => leaf_ref.location.verify_checksum(hash64(bytes))?,
+                _ => drop(self.decoder.verify(leaf_ref, bytes)?),
+            }
+            plan.bytes[hole_offset..][..bytes.len()].copy_from_slice(bytes);
+        }
+        plan.pending_reads -= 1;
+        Ok(())
+    }
+}

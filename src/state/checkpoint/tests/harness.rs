@@ -1,0 +1,233 @@
+//! A test node with two tables, a history, reference models of the tables, and an in-memory disk.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_base::{Block, Rng};
+
+use crate::checkpoint::*;
+use crate::history::ChangeKind;
+use crate::snapshot::{HISTORY_TABLE, LoadedPart};
+use crate::table::PrefetchSet;
+use crate::{History, Table};
+
+pub const EXTENT_BYTES: u64 = 4096;
+
+pub type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Two tables and a history. The first table has summaries for the values that begin with 0.
+#[derive(Default)]
+pub struct State {
+    pub tables: [Table; 2],
+    pub history: History,
+}
+
+impl StateParts for State {
+    fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
+        vec![([0, 0], Some(|_, value| (value.first() == Some(&0)).then_some(1))), ([1, 0], None)]
+    }
+
+    fn table(&mut self, id: PartId) -> &mut Table {
+        &mut self.tables[usize::from(id[0])]
+    }
+
+    fn histories(&self) -> Vec<(PartId, &History)> {
+        vec![([0, HISTORY_TABLE], &self.history)]
+    }
+
+    fn is_busy(&self) -> bool {
+        false
+    }
+}
+
+/// The extents by number, and a counter of blocking reads. Only the newest checkpoint and the one in progress keep their extents.
+#[derive(Clone, Default)]
+pub struct Disk(pub BTreeMap<u64, Block>, pub Arc<AtomicU64>);
+
+impl Disk {
+    pub fn bytes(&self, offset: u64, len: usize) -> Vec<u8> {
+        let extents: Vec<&[u8]> = (offset / EXTENT_BYTES..(offset + len as u64).div_ceil(EXTENT_BYTES))
+            .map(|n| &self.0[&n][..])
+            .collect();
+        extents.concat()[(offset % EXTENT_BYTES) as usize..][..len].to_vec()
+    }
+
+    /// Performs all pending reads of `task`, in reverse order.
+    pub fn serve_reads(&self, task: &mut impl ReadTask) -> Result<(), CorruptionError> {
+        let reads: Vec<ReadRequest> = std::iter::from_fn(|| task.next_read()).collect();
+        reads.iter().rev().try_for_each(|read| task.on_read(read, &self.bytes(read.offset, read.len)))
+    }
+}
+
+impl LeafReader for Disk {
+    fn read(&self, offset: u64, len: usize) -> Vec<u8> {
+        self.1.fetch_add(1, Ordering::Relaxed);
+        self.bytes(offset, len)
+    }
+
+    fn on_fatal_damage(&self, _error: &CorruptionError) {}
+}
+
+pub struct Node {
+    pub rng: Rng,
+    pub state: State,
+    pub models: [Model; 2],
+    pub checkpoint: CheckpointIndex,
+    pub disk: Disk,
+    /// The manifest and the extent numbers of the newest checkpoint.
+    pub root: (Vec<u8>, Vec<u64>),
+    pub written_bytes: u64,
+    pub checkpoint_log_index: u64,
+    /// The log index of the in-memory state.
+    pub index: u64,
+    pub disk_limit: u64,
+}
+
+impl Node {
+    pub fn new(seed: u64) -> Node {
+        let (state, models, disk, root) = Default::default();
+        Node {
+            rng: Rng::new(seed),
+            state,
+            models,
+            checkpoint: CheckpointIndex::new(EXTENT_BYTES),
+            disk,
+            root,
+            written_bytes: 0,
+            checkpoint_log_index: 0,
+            index: 0,
+            disk_limit: u64::MAX,
+        }
+    }
+
+    pub fn put(&mut self, table: usize, key: Vec<u8>, value: Vec<u8>) {
+        self.index += 1;
+        self.state.tables[table].put(crate::TableKey::new(&key).unwrap(), &value);
+        self.models[table].insert(key, value);
+    }
+
+    /// Changes random records, and sometimes rolls a change back.
+    pub fn mutate_randomly(&mut self, count: u64, key_space: u64, remove_rate: f64) {
+        for _ in 0..count {
+            let (table, n) = (self.rng.below(2) as usize, self.rng.below(key_space));
+            let key = [vec![b'k'; (n % 3 * 20) as usize], n.to_be_bytes()[5..].to_vec()].concat();
+            let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100])
+                << (7 * u32::from(self.rng.chance(0.001)));
+            let value = vec![self.rng.below(8) as u8; length];
+            if self.rng.chance(0.02) {
+                let view = self.state.tables[table].view();
+                self.state.tables[table].put(crate::TableKey::new(&key).unwrap(), &[1; 3000]);
+                self.state.tables[table].roll_back(&view);
+            } else if self.rng.chance(remove_rate) {
+                self.index += 1;
+                assert_eq!(self.state.tables[table].remove(&key), self.models[table].remove(&key).is_some());
+            } else {
+                self.state.history.push(None, ChangeKind::Created, &[&value]);
+                self.put(table, key, value);
+            }
+        }
+        self.state.history.truncate_front(self.state.history.end().saturating_sub(3_000));
+    }
+
+    /// Writes a checkpoint, calling `on_step` before each step. Abandons the checkpoint if `on_step` returns false.
+    pub fn save(&mut self, mut on_step: impl FnMut(&mut Node) -> bool) -> bool {
+        while self.checkpoint.is_merging() {
+            self.checkpoint.merge();
+        }
+        let index = self.index;
+        let mut writer =
+            CheckpointWriter::begin(&mut self.checkpoint, &mut self.state, index, self.disk_limit);
+        while on_step(self) {
+            match writer.step(&mut self.checkpoint, &mut self.state) {
+                WriteStep::More | WriteStep::Planned(_) => {}
+                WriteStep::NeedsLeaves(_, leaves) => _ = self.load_leaves(leaves),
+                WriteStep::Extent(number, block) => {
+                    self.written_bytes += EXTENT_BYTES;
+                    self.disk.0.insert(number, block);
+                }
+                WriteStep::Done { manifest, extents } => {
+                    writer.commit(&mut self.checkpoint);
+                    self.install_root(index, manifest, extents);
+                    self.attach();
+                    return true;
+                }
+                WriteStep::TableReplaced => break,
+            }
+        }
+        writer.abandon(&mut self.checkpoint);
+        false
+    }
+
+    pub fn install_root(&mut self, index: u64, manifest: Vec<u8>, extents: Vec<u64>) {
+        self.disk.0.retain(|number, _| extents.binary_search(number).is_ok());
+        (self.checkpoint_log_index, self.root) = (index, (manifest, extents));
+    }
+
+    pub fn attach(&mut self) {
+        self.checkpoint.attach(&mut self.state, &(Arc::new(self.disk.clone()) as Arc<dyn LeafReader>));
+    }
+
+    /// Loads `leaves` and returns the damaged ones.
+    pub fn load_leaves(&mut self, mut leaves: PrefetchSet) -> PrefetchSet {
+        leaves.retain(|leaf| {
+            let bytes = self.disk.bytes(leaf.offset(), leaf.leaf_ref.location.len as usize);
+            LeafLoader::default().load(&mut self.state, *leaf, leaf.offset(), &bytes).is_err()
+        });
+        leaves
+    }
+
+    /// Runs eviction passes. Each pass evicts the clean leaves that were not used since the previous pass.
+    pub fn evict(&mut self, passes: usize) {
+        let mut cursor = EvictionCursor::default();
+        for _ in 0..passes * usize::from(self.checkpoint.has_index()) {
+            while !self.checkpoint.evict(&mut cursor, &mut self.state) {}
+        }
+    }
+
+    /// Marks the leaves of damaged extents for rewriting. Returns the leaves that could not be read.
+    pub fn repair(&mut self) -> Vec<SuspectLeaf> {
+        let mut suspects = Vec::new();
+        while self.checkpoint.is_merging() {
+            self.checkpoint.merge();
+        }
+        while self.checkpoint.is_searching() {
+            self.checkpoint.search(&mut suspects);
+        }
+        suspects.retain(|suspect| !self.checkpoint.mark_for_rewrite(&mut self.state, suspect));
+        self.load_leaves(suspects.iter().map(SuspectLeaf::leaf_request).collect());
+        suspects.retain(|suspect| !self.checkpoint.mark_for_rewrite(&mut self.state, suspect));
+        suspects
+    }
+
+    /// Starts from the newest checkpoint, with its leaves on disk.
+    pub fn restart(&mut self) {
+        (self.state, self.checkpoint) = self.open(LeafMode::Lazy).unwrap();
+        self.attach();
+    }
+
+    pub fn open(&self, leaf_mode: LeafMode) -> Result<(State, CheckpointIndex), CorruptionError> {
+        let mut opener =
+            CheckpointOpener::new(&self.root.0, EXTENT_BYTES, self.root.1.iter().copied(), leaf_mode)?;
+        while !opener.is_ready() {
+            if opener.has_work() {
+                opener.step()?;
+            }
+            self.disk.serve_reads(&mut opener)?;
+        }
+        let OpenedCheckpoint { parts, checkpoint } = opener.finish()?;
+        let mut state = State::default();
+        for (realm, _, part) in parts {
+            match part {
+                LoadedPart::Table(table) => state.tables[usize::from(realm)] = table,
+                LoadedPart::History(history) => state.history = history,
+            }
+        }
+        Ok((state, checkpoint))
+    }
+}
+
+pub fn records(table: &Table) -> Model {
+    table.ascend(Bound::Unbounded).map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+}

@@ -1,0 +1,162 @@
+//! The links and skip pointers that chain the entries of a history.
+//!
+//! Each entry stores the distances to its predecessor, its successor, and an earlier jump target in the same chain. The jumps
+//! form a skew-binary list with lengths 1, 1, 3, 1, 1, 3, 7, and so on. Any entry of a chain of length n is therefore reached in
+//! about 2 log2 n steps, and a new jump is computed from two earlier ones. Linking touches entries scattered across memory, so it
+//! is deferred and done in batches whose cache misses overlap.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use crate::table::prefetch_line;
+
+/// The number of links per chunk. Chunking lets the list grow without copying.
+const CHUNK_LEN: usize = 4096;
+/// The maximum number of entries that wait to be linked.
+pub(super) const UNLINKED_MAX: u64 = 256;
+/// The bits of a jump's distance, enough for 134 million entries. Longer jumps are not stored.
+const DISTANCE_BITS: u32 = 27;
+
+#[derive(Default)]
+pub(super) struct Links {
+    chunks: VecDeque<Box<[Link; CHUNK_LEN]>>,
+    /// The number of the first chunk's first entry, divided by `CHUNK_LEN`.
+    first_chunk: u64,
+    first: u64,
+    end: u64,
+    /// Entries before this one are linked.
+    linked_end: u64,
+}
+
+/// The links of one entry, as distances in entry numbers. Zero means no link.
+#[derive(Clone, Copy, Default)]
+struct Link {
+    /// Saturates at `u32::MAX`. A predecessor that far back has certainly been dropped.
+    prev: u32,
+    next: u32,
+    /// The rank in the upper bits, the distance in the lower ones. A jump of rank r skips 2^r - 1 entries of the chain.
+    jump: u32,
+}
+
+impl Link {
+    fn rank(self) -> u32 {
+        self.jump >> DISTANCE_BITS
+    }
+
+    fn prev_number(self, number: u64) -> Option<u64> {
+        number.checked_sub(u64::from(self.prev)).filter(|_| self.prev > 0)
+    }
+
+    fn jump_target(self, number: u64) -> Option<u64> {
+        let distance = u64::from(self.jump & ((1 << DISTANCE_BITS) - 1));
+        number.checked_sub(distance).filter(|_| distance > 0)
+    }
+
+    fn set_jump(&mut self, rank: u32, distance: u64) {
+        if distance < 1 << DISTANCE_BITS && rank < 1 << (u32::BITS - DISTANCE_BITS) {
+            self.jump = rank << DISTANCE_BITS | distance as u32;
+        }
+    }
+}
+
+impl Links {
+    fn position(&self, number: u64) -> (usize, usize) {
+        ((number / CHUNK_LEN as u64 - self.first_chunk) as usize, (number % CHUNK_LEN as u64) as usize)
+    }
+
+    fn get(&self, number: u64) -> Link {
+        let (chunk, index) = self.position(number);
+        self.chunks[chunk][index]
+    }
+
+    fn get_mut(&mut self, number: u64) -> &mut Link {
+        let (chunk, index) = self.position(number);
+        &mut self.chunks[chunk][index]
+    }
+
+    /// Entries are added in order; the first may have any number.
+    pub fn push(&mut self, number: u64, distance: u64) {
+        if self.chunks.is_empty() {
+            (self.first_chunk, self.first, self.linked_end) = (number / CHUNK_LEN as u64, number, number);
+        }
+        if self.position(number).0 == self.chunks.len() {
+            self.chunks.push_back(Box::new([Link::default(); CHUNK_LEN]));
+        }
+        *self.get_mut(number) = Link { prev: u32::try_from(distance).unwrap_or(u32::MAX), ..Link::default() };
+        self.end = number + 1;
+        if self.end - self.linked_end >= UNLINKED_MAX {
+            self.link_pending();
+        }
+    }
+
+    fn link_pending(&mut self) {
+        let pending = self.linked_end.max(self.first)..self.end;
+        self.prefetch(pending.clone());
+        for number in pending {
+            let mut link = self.get(number);
+            let Some(prev) = link.prev_number(number).filter(|prev| *prev >= self.first) else { continue };
+            let prev_link = self.get(prev);
+            // The distance fits, because both entries are in memory and 2^32 entries would take a hundred gigabytes.
+            self.get_mut(prev).next = (number - prev) as u32;
+            link.set_jump(1, number - prev);
+            // If the predecessor's jump and the jump after it have equal rank, combine them into one jump of the next rank.
+            if let Some(middle) = prev_link.jump_target(prev).filter(|middle| *middle >= self.first) {
+                let middle_link = self.get(middle);
+                if middle_link.rank() == prev_link.rank()
+                    && let Some(target) = middle_link.jump_target(middle)
+                {
+                    link.set_jump(prev_link.rank() + 1, number - target);
+                }
+            }
+            self.get_mut(number).jump = link.jump;
+        }
+        self.linked_end = self.end;
+    }
+
+    /// Prefetches the memory that linking these entries will touch: the previous entry of each chain, then the target of that
+    /// entry's jump.
+    fn prefetch(&self, numbers: Range<u64>) {
+        let is_retained = |number: &u64| *number >= self.first;
+        let prefetch_link = |number| {
+            let (chunk, index) = self.position(number);
+            prefetch_line((&raw const self.chunks[chunk][index]).cast());
+        };
+        let predecessors =
+            numbers.filter_map(|number| self.get(number).prev_number(number)).filter(is_retained);
+        predecessors.clone().for_each(prefetch_link);
+        predecessors
+            .filter_map(|prev| self.get(prev).jump_target(prev))
+            .filter(is_retained)
+            .for_each(prefetch_link);
+    }
+
+    pub fn truncate_front(&mut self, below: u64) {
+        self.first = self.first.max(below);
+        while self.first_chunk < below / CHUNK_LEN as u64 && self.chunks.len() > 1 {
+            self.chunks.pop_front();
+            self.first_chunk += 1;
+        }
+    }
+
+    pub fn successor(&self, number: u64) -> Option<u64> {
+        let next = self.get(number).next;
+        if next > 0 {
+            return Some(number + u64::from(next));
+        }
+        (self.linked_end.max(number + 1)..self.end)
+            .find(|pending| self.get(*pending).prev_number(*pending) == Some(number))
+    }
+
+    pub fn walk_back(&self, mut number: u64, limit: u64, steps: &mut usize) -> u64 {
+        let limit = limit.max(self.first);
+        let within_limit = |target: Option<u64>| target.filter(|target| *target >= limit);
+        loop {
+            let link = self.get(number);
+            match within_limit(link.jump_target(number)).or_else(|| within_limit(link.prev_number(number))) {
+                Some(target) => number = target,
+                None => return number,
+            }
+            *steps += 1;
+        }
+    }
+}

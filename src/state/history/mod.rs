@@ -1,0 +1,399 @@
+//! The history of a table: earlier versions of its records, in the order in which they were superseded.
+//!
+//! Entries are appended, read by a stable number, and dropped from the front. An entry may have a *predecessor*, such as the
+//! previous change of the same key. `links` supports walking the resulting chains in both directions, with skip pointers. The
+//! links are derived data, so snapshots omit them.
+//!
+//! Entries are stored back to back in reference-counted blocks. `freeze` copies a pointer to each block, and the first append
+//! afterwards copies the last block. The end of a block is determined by its entries, and only whole blocks are dropped. So
+//! all replicas have the same blocks, and the digest is a sum over blocks.
+
+mod frozen;
+mod links;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+pub use frozen::FrozenHistory;
+use links::Links;
+use quorate_base::checksum::{hash64, hash128_seeded};
+
+use crate::table::OutOfOrder;
+use crate::table::prefetch_lines;
+use crate::varint;
+
+/// A block is full once it reaches this size. A history of 4 GiB has eight thousand blocks and freezes in less than a
+/// millisecond.
+const BLOCK_BYTES: usize = 512 << 10;
+/// The capacity reserved for a block.
+const BLOCK_CAPACITY: usize = BLOCK_BYTES + (4 << 10);
+
+#[derive(Default)]
+pub struct History {
+    /// Oldest first. No block is empty, and all except the last are full.
+    blocks: VecDeque<Arc<Block>>,
+    /// The number of the next entry.
+    end: u64,
+    bytes: u64,
+    /// The digest of the full blocks.
+    sealed_digest: u128,
+    links: Links,
+    /// A view has no links, so its chains are walked step by step.
+    is_view: bool,
+    /// The memory of a dropped block, for reuse.
+    spare_block: Option<Block>,
+    superseded_bytes: u64,
+}
+
+/// A run of consecutive entries. Histories are stored in blocks, both in memory and in snapshots.
+#[derive(Clone, Default)]
+pub struct Block {
+    /// The number of its first entry.
+    pub first: u64,
+    /// The end of each entry, u32 LE.
+    pub ends: Vec<[u8; 4]>,
+    /// The encoded entries. Each is a `varint` distance to its predecessor (0 for none), followed by its body.
+    pub bytes: Vec<u8>,
+    /// The block's contribution to the digest, once it is full.
+    digest: u128,
+    /// Set if the block is known to contain no deletion, so it can be dropped without reading its entries.
+    has_no_deletes: bool,
+    /// The positions of the entries that create or delete a key. `None` for a block that was loaded from disk.
+    lifecycle_entries: Option<Vec<u32>>,
+}
+
+/// An entry's effect on its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    Created,
+    /// The key existed before, and still does.
+    Updated,
+    Deleted,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Entry<'a> {
+    pub number: u64,
+    /// The number of the predecessor, which may already have been dropped.
+    pub previous: Option<u64>,
+    pub body: &'a [u8],
+    /// The encoded size of the entry.
+    pub bytes: usize,
+}
+
+impl Block {
+    fn is_full(&self) -> bool {
+        self.bytes.len() >= BLOCK_BYTES
+    }
+
+    fn end(&self) -> u64 {
+        self.first + self.ends.len() as u64
+    }
+
+    /// The byte offset of the entry at `index`.
+    fn start(&self, index: usize) -> usize {
+        if index == 0 { 0 } else { u32::from_le_bytes(self.ends[index - 1]) as usize }
+    }
+
+    fn raw_entry(&self, index: usize) -> &[u8] {
+        &self.bytes[self.start(index)..u32::from_le_bytes(self.ends[index]) as usize]
+    }
+
+    fn entry(&self, index: usize) -> Entry<'_> {
+        let (number, mut body) = (self.first + index as u64, self.raw_entry(index));
+        let bytes = body.len();
+        let distance = varint::decode(&mut body).unwrap_or_default();
+        Entry { number, previous: number.checked_sub(distance).filter(|_| distance > 0), body, bytes }
+    }
+
+    /// A hash of the entries and their numbers.
+    fn hash(&self) -> u128 {
+        hash128_seeded(&self.bytes, self.first ^ hash64(self.ends.as_flattened()))
+    }
+
+    /// Computes and caches the digest of a full block, which is immutable from now on.
+    fn seal(&mut self) -> u128 {
+        self.digest = self.hash();
+        self.digest
+    }
+
+    fn clear(&mut self, first: u64) {
+        (self.first, self.has_no_deletes) = (first, true);
+        self.lifecycle_entries.get_or_insert_default().clear();
+        self.ends.clear();
+        self.bytes.clear();
+    }
+}
+
+impl History {
+    /// The number of the oldest retained entry, or `end()` if the history is empty.
+    pub fn first(&self) -> u64 {
+        self.blocks.front().map_or(self.end, |block| block.first)
+    }
+
+    pub fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// The number of entries.
+    pub fn len(&self) -> u64 {
+        self.end - self.first()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
+    /// Bytes of all entries.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Bytes of the entries from `number` on.
+    pub fn bytes_from(&self, number: u64) -> u64 {
+        let block_bytes = |block: &Arc<Block>| {
+            let skipped = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
+            (block.bytes.len() - block.start(skipped)) as u64
+        };
+        self.blocks.iter().map(block_bytes).sum()
+    }
+
+    /// See `Table::superseded_bytes`.
+    pub fn superseded_bytes(&self) -> u64 {
+        self.superseded_bytes
+    }
+
+    /// A hash of the entries and their numbers.
+    pub fn digest(&self) -> u128 {
+        match self.blocks.back() {
+            Some(last_block) if !last_block.is_full() => self.sealed_digest.wrapping_add(last_block.hash()),
+            _ => self.sealed_digest,
+        }
+    }
+
+    /// Sets the number of the next entry. The history must be empty.
+    pub fn start_at(&mut self, number: u64) {
+        assert!(self.is_empty(), "entries have their numbers");
+        self.end = number;
+        self.links = Links::default();
+    }
+
+    /// Appends an entry whose body is the concatenation of `parts`. Returns its encoded size.
+    pub fn push(&mut self, previous: Option<u64>, kind: ChangeKind, parts: &[&[u8]]) -> usize {
+        let distance = previous.map_or(0, |number| self.end - number);
+        self.append(distance, kind, |bytes| {
+            varint::encode(distance, bytes);
+            parts.iter().for_each(|part| bytes.extend_from_slice(part));
+        })
+    }
+
+    /// Validates and appends a stored block. The arguments are the fields of [`Block`].
+    pub fn load(&mut self, first: u64, ends: &[[u8; 4]], bytes: &[u8]) -> Result<(), OutOfOrder> {
+        let error = OutOfOrder { index: self.len() };
+        if self.is_empty() {
+            self.start_at(first);
+        }
+        // Blocks must end where appending would have ended them: otherwise replicas would drop different blocks.
+        if first != self.end || ends.is_empty() || self.blocks.back().is_some_and(|block| !block.is_full()) {
+            return Err(error);
+        }
+        let mut start = 0;
+        for (number, end) in (first..).zip(ends) {
+            let end = u32::from_le_bytes(*end) as usize;
+            let mut raw = bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(error)?;
+            let distance = varint::decode(&mut raw).filter(|distance| *distance <= number).ok_or(error)?;
+            self.links.push(number, distance);
+            start = end;
+        }
+        if start != bytes.len() {
+            return Err(error);
+        }
+        let mut block = Block { first, ends: ends.to_vec(), bytes: bytes.to_vec(), ..Block::default() };
+        if block.is_full() {
+            self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
+        }
+        self.bytes += bytes.len() as u64;
+        self.end = block.end();
+        self.blocks.push_back(Arc::new(block));
+        Ok(())
+    }
+
+    fn append(&mut self, distance: u64, kind: ChangeKind, write: impl FnOnce(&mut Vec<u8>)) -> usize {
+        if self.blocks.back().is_none_or(|block| block.is_full()) {
+            self.open_block();
+        }
+        let block = self.blocks.back_mut().expect("just opened");
+        if Arc::strong_count(block) > 1 {
+            self.superseded_bytes += block.bytes.capacity() as u64;
+        }
+        let block = Arc::make_mut(block);
+        block.has_no_deletes &= kind != ChangeKind::Deleted;
+        if kind != ChangeKind::Updated
+            && let Some(lifecycle_entries) = &mut block.lifecycle_entries
+        {
+            lifecycle_entries.push(block.ends.len() as u32);
+        }
+        let old_len = block.bytes.len();
+        // Prefetch ahead of the write. A new block is not in the CPU cache, and the next atomic instruction would wait for every
+        // store that misses.
+        prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
+        write(&mut block.bytes);
+        let new_len = block.bytes.len();
+        block.ends.push((new_len as u32).to_le_bytes());
+        if block.is_full() {
+            self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
+        }
+        self.bytes += (new_len - old_len) as u64;
+        self.links.push(self.end, distance);
+        self.end += 1;
+        new_len - old_len
+    }
+
+    fn open_block(&mut self) {
+        let mut block = self.spare_block.take().unwrap_or_default();
+        block.clear(self.end);
+        if !self.blocks.is_empty() {
+            block.bytes.reserve(BLOCK_CAPACITY); // The first block grows as needed, since the history may stay short.
+        }
+        self.blocks.push_back(Arc::new(block));
+    }
+
+    /// Drops the full blocks whose entries are all below `below`.
+    pub fn truncate_front(&mut self, below: u64) {
+        let is_obsolete = |block: &Arc<Block>| block.is_full() && block.end() <= below;
+        while self.blocks.front().is_some_and(is_obsolete)
+            && let Some(block) = self.blocks.pop_front()
+        {
+            self.sealed_digest = self.sealed_digest.wrapping_sub(block.digest);
+            self.bytes -= block.bytes.len() as u64;
+            if Arc::strong_count(&block) > 1 {
+                self.superseded_bytes += block.bytes.capacity() as u64;
+            }
+            // Keep its memory if it has the usual size and no frozen view shares it.
+            self.spare_block =
+                Arc::into_inner(block).filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
+            self.links.truncate_front(self.first());
+        }
+    }
+
+    fn block_index(&self, number: u64) -> Option<usize> {
+        let (first, last) = (self.blocks.front()?, self.blocks.back()?);
+        if number < first.first || number >= self.end {
+            return None;
+        }
+        // Checks both ends first: compaction reads the oldest entries, and most other reads need the newest.
+        if number < first.end() {
+            return Some(0);
+        }
+        if number >= last.first {
+            return Some(self.blocks.len() - 1);
+        }
+        Some(self.blocks.partition_point(|block| block.first <= number) - 1)
+    }
+
+    pub fn entry(&self, number: u64) -> Option<Entry<'_>> {
+        let block = &self.blocks[self.block_index(number)?];
+        Some(block.entry((number - block.first) as usize))
+    }
+
+    /// The entries from `number` on.
+    pub fn iter_from(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
+        let number = number.max(self.first());
+        let index = self.block_index(number).unwrap_or(self.blocks.len());
+        self.blocks.range(index..).flat_map(move |block| {
+            let skip = number.saturating_sub(block.first) as usize;
+            (skip..block.ends.len()).map(|index| block.entry(index))
+        })
+    }
+
+    /// The entries from `number` on at which keys were created or deleted. Blocks loaded from a snapshot lack this information,
+    /// so all their entries are returned.
+    pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
+        let number = number.max(self.first());
+        let index = self.block_index(number).unwrap_or(self.blocks.len());
+        self.blocks.range(index..).flat_map(move |block| {
+            let skip = number.saturating_sub(block.first) as usize;
+            let indexed = block.lifecycle_entries.as_deref().unwrap_or_default();
+            let unindexed = if block.lifecycle_entries.is_some() { 0..0 } else { skip..block.ends.len() };
+            let indexed = &indexed[indexed.partition_point(|&index| (index as usize) < skip)..];
+            indexed.iter().map(|&index| index as usize).chain(unindexed).map(|index| block.entry(index))
+        })
+    }
+
+    /// Binary-searches for the number of the first entry for which `is_before` returns false.
+    pub fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> u64 {
+        let blocks = self.blocks.partition_point(|block| is_before(block.entry(0).body));
+        let Some(block) = blocks.checked_sub(1).map(|index| &self.blocks[index]) else { return self.first() };
+        let (mut low, mut high) = (0, block.ends.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if is_before(block.entry(middle).body) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        block.first + low as u64
+    }
+
+    /// Skips up to `max_entries` entries of one block, from `number` on, and returns their count and size. This avoids reading
+    /// cold entries. Returns `None` if the block may contain a deletion, or if `can_drop` returns false for its last entry.
+    pub fn skip_entries(
+        &self,
+        number: u64,
+        max_entries: u64,
+        can_drop: impl Fn(&[u8]) -> bool,
+    ) -> Option<(u64, u64)> {
+        let block = &self.blocks[self.block_index(number)?];
+        if !block.has_no_deletes || !can_drop(block.entry(block.ends.len() - 1).body) {
+            return None;
+        }
+        let index = (number - block.first) as usize;
+        let end = block.ends.len().min(index + max_entries as usize);
+        Some(((end - index) as u64, (block.start(end) - block.start(index)) as u64))
+    }
+
+    /// The next entry in the same chain.
+    pub fn successor(&self, number: u64) -> Option<u64> {
+        self.links.successor(number)
+    }
+
+    /// Walks the chain back from `number` and returns its oldest entry at or after `limit`. Adds the steps taken to `steps`. A
+    /// chain of length n takes about 2 log2 n steps, plus up to `links::UNLINKED_MAX` for its newest entries.
+    pub fn walk_back(&self, number: u64, limit: u64, steps: &mut usize) -> u64 {
+        if !self.is_view {
+            return self.links.walk_back(number, limit, steps);
+        }
+        let mut current = number;
+        while let Some(older) =
+            self.entry(current).and_then(|entry| entry.previous).filter(|older| *older >= limit)
+        {
+            current = older;
+            *steps += 1;
+        }
+        current
+    }
+
+    /// Returns a read-only view. A view has no links, so it does not support `successor`.
+    pub fn view(&self) -> History {
+        let History { blocks, end, bytes, sealed_digest, .. } = self;
+        let (end, bytes, sealed_digest) = (*end, *bytes, *sealed_digest);
+        History {
+            blocks: blocks.clone(),
+            end,
+            bytes,
+            sealed_digest,
+            links: Links::default(),
+            is_view: true,
+            spare_block: None,
+            superseded_bytes: 0,
+        }
+    }
+
+    /// Returns a frozen view for a single sequential scan.
+    pub fn freeze(&self) -> FrozenHistory {
+        FrozenHistory::new(self.blocks.clone(), self.len(), self.bytes, self.digest())
+    }
+}

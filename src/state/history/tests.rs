@@ -1,0 +1,214 @@
+use quorate_base::Rng;
+
+use super::*;
+
+/// A reference model of a history, which keeps every entry with its predecessor.
+#[derive(Default)]
+struct Model {
+    first: u64,
+    entries: Vec<(Option<u64>, Vec<u8>)>,
+    /// The entries at which keys were created or deleted.
+    lifecycle_entries: Vec<u64>,
+}
+
+impl Model {
+    fn get(&self, number: u64) -> (Option<u64>, &[u8]) {
+        let (previous, body) = &self.entries[number as usize];
+        (*previous, body)
+    }
+
+    fn check(&self, history: &History) {
+        assert_eq!((history.end(), history.first() <= self.first), (self.entries.len() as u64, true));
+        let actual: Vec<_> =
+            history.iter_from(self.first).map(|e| (e.number, e.previous, e.body.to_vec())).collect();
+        let expected = (self.first..history.end()).map(|n| {
+            let (previous, body) = self.get(n);
+            (n, previous, body.to_vec())
+        });
+        assert!(actual.into_iter().eq(expected), "entries");
+        let bytes = |from: u64| history.iter_from(from).map(|entry| entry.bytes as u64).sum::<u64>();
+        assert_eq!((history.bytes(), history.bytes_from(self.first)), (bytes(0), bytes(self.first)));
+    }
+
+    /// Compares chains with those found by brute force.
+    fn check_chains(&self, history: &History, rng: &mut Rng) {
+        let end = self.entries.len() as u64;
+        let mut next = vec![None; self.entries.len()];
+        for n in 0..end {
+            if let Some(previous) = self.get(n).0 {
+                next[previous as usize] = Some(n);
+            }
+        }
+        (self.first..end).for_each(|n| assert_eq!(history.successor(n), next[n as usize]));
+        for _ in 0..300 {
+            let from = rng.between(self.first, end - 1);
+            let limit = rng.between(self.first, from);
+            let (mut expected, mut length) = (from, 0u32);
+            while let Some(previous) = self.get(expected).0.filter(|previous| *previous >= limit) {
+                (expected, length) = (previous, length + 1);
+            }
+            let mut steps = 0;
+            assert_eq!(history.walk_back(from, limit, &mut steps), expected, "from {from} to {limit}");
+            let max_steps = links::UNLINKED_MAX as usize + 3 * (33 - length.leading_zeros() as usize);
+            assert!(steps <= max_steps, "{steps} steps over {length}");
+        }
+    }
+}
+
+/// Appends entries to random chains. At least half of them go to the first chain, on average.
+fn append_random(
+    history: &mut History,
+    model: &mut Model,
+    heads: &mut [Option<u64>],
+    rng: &mut Rng,
+    count: u64,
+) {
+    for _ in 0..count {
+        let chain = if rng.chance(0.5) { 0 } else { rng.below(heads.len() as u64) as usize };
+        let size = if rng.chance(0.001) { 300_000 } else { rng.below(200) };
+        let body = vec![rng.next_u64() as u8; size as usize];
+        let previous = heads[chain].filter(|_| rng.chance(0.99));
+        heads[chain] = Some(history.end());
+        let split = body.len() / 3;
+        let kind =
+            *rng.pick(&[ChangeKind::Created, ChangeKind::Updated, ChangeKind::Updated, ChangeKind::Deleted]);
+        if kind != ChangeKind::Updated {
+            model.lifecycle_entries.push(history.end());
+        }
+        let bytes = history.push(previous, kind, &[&body[..split], &body[split..]]);
+        assert!(bytes > body.len() && bytes <= body.len() + 4);
+        model.entries.push((previous, body));
+    }
+}
+
+fn copy(history: &History) -> History {
+    let (frozen, mut loaded) = (history.freeze(), History::default());
+    loaded.start_at(history.first());
+    frozen.for_each(|block| loaded.load(block.first, &block.ends, &block.bytes).unwrap());
+    loaded
+}
+
+#[test]
+fn history_behaves_like_list() {
+    for seed in 0..12 {
+        let mut rng = Rng::new(seed);
+        let (mut history, mut model) = (History::default(), Model::default());
+        let mut heads = vec![None; *rng.pick(&[1, 3, 5_000])];
+        for _ in 0..8 {
+            let count = rng.below(6_000);
+            append_random(&mut history, &mut model, &mut heads, &mut rng, count + 1);
+            model.first = rng.between(model.first, history.end() - 1);
+            history.truncate_front(model.first);
+            model.check(&history);
+            model.check_chains(&history, &mut rng);
+            // A copy has the same block boundaries, so it can replace the original for the rest of the test.
+            let loaded = copy(&history);
+            assert_eq!((loaded.digest(), loaded.bytes()), (history.digest(), history.bytes()), "seed {seed}");
+            model.check_chains(&loaded, &mut rng);
+            if rng.chance(0.5) {
+                history = loaded;
+            }
+            for _ in 0..20 {
+                let target = rng.between(history.first(), history.end());
+                let lifecycle_entries: Vec<u64> =
+                    history.lifecycle_entries(target).map(|entry| entry.number).collect();
+                let expected = model.lifecycle_entries.iter().filter(|number| **number >= target);
+                assert!(
+                    lifecycle_entries.is_sorted()
+                        && expected.clone().all(|number| lifecycle_entries.binary_search(number).is_ok())
+                );
+                if !history.blocks.iter().any(|block| block.lifecycle_entries.is_none()) {
+                    assert_eq!(
+                        lifecycle_entries.len(),
+                        expected.count(),
+                        "of blocks that were not loaded it is known"
+                    );
+                }
+                let end = history.end();
+                let found = history.partition_point(|body| {
+                    (history.first()..end)
+                        .find(|n| std::ptr::eq(history.entry(*n).unwrap().body, body))
+                        .is_some_and(|n| n < target)
+                });
+                assert_eq!(found, target);
+            }
+        }
+    }
+}
+
+#[test]
+fn frozen_history_ignores_later_writes() {
+    let mut rng = Rng::new(4);
+    let (mut history, mut model, mut heads) = (History::default(), Model::default(), vec![None; 10]);
+    append_random(&mut history, &mut model, &mut heads, &mut rng, 30_000);
+    let (first, end, digest) = (history.first(), history.end(), history.digest());
+    let mut frozen = history.freeze();
+    let mut number = first;
+    while number < end {
+        append_random(&mut history, &mut model, &mut heads, &mut rng, 10_000);
+        history.truncate_front(history.end() - 3_000);
+        let block = frozen.next().unwrap();
+        assert_eq!(block.first, number);
+        for index in 0..block.ends.len() {
+            let (previous, body) = model.get(number);
+            let entry = block.entry(index);
+            assert_eq!((entry.number, entry.previous, entry.body), (number, previous, body));
+            number += 1;
+        }
+    }
+    assert!(number == end && frozen.next().is_none() && frozen.digest() == digest);
+    assert!(history.first() > first && history.digest() != digest);
+}
+
+#[test]
+fn load_rejects_invalid_blocks() {
+    let ends = |offsets: &[u32]| offsets.iter().map(|end| end.to_le_bytes()).collect::<Vec<_>>();
+    let mut history = History::default();
+    for (first, list, bytes, case) in [
+        (7, &[][..], &[][..], "no entries"),
+        (7, &[0], &[], "no distance"),
+        (7, &[1], &[8], "it follows what never was"),
+        (7, &[1], &[0, 0], "bytes behind the last entry"),
+        (7, &[2], &[0], "bytes that are not there"),
+        (7, &[2, 1], &[0, 0], "an entry that ends before it begins"),
+    ] {
+        assert!(History::default().load(first, &ends(list), bytes).is_err(), "{case}");
+    }
+    let full_block = vec![0; BLOCK_BYTES];
+    let overfull_ends = ends(&[BLOCK_BYTES as u32, BLOCK_BYTES as u32 + 1]);
+    assert!(
+        History::default().load(7, &overfull_ends, &[&full_block[..], &[0]].concat()).is_err(),
+        "it was full before"
+    );
+    history.load(7, &ends(&[BLOCK_BYTES as u32]), &full_block).unwrap();
+    assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "a gap");
+    assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "again");
+    history.load(8, &ends(&[3]), &[1, 5, 5]).unwrap();
+    assert_eq!(
+        (history.len(), history.successor(7), history.entry(8).unwrap().previous),
+        (2, Some(8), Some(7))
+    );
+    assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the one before it is not full");
+}
+
+/// With a single deletion in the history, only the block that contains it has to be read.
+#[test]
+fn blocks_without_deletes_are_skipped_unread() {
+    let mut history = History::default();
+    for number in 0..20_000_u64 {
+        let kind = if number == 15_000 { ChangeKind::Deleted } else { ChangeKind::Created };
+        history.push(None, kind, &[&number.to_le_bytes(), &[0; 92]]);
+    }
+    let first = history.blocks[0].end();
+    let delete_block = history.block_index(15_000).unwrap();
+    let is_old = |body: &[u8]| u64::from_le_bytes(*body.first_chunk().unwrap()) < 19_000;
+    assert_eq!(history.skip_entries(5, 10, is_old), Some((10, 1_010)));
+    assert_eq!(history.skip_entries(first - 3, 10, is_old), Some((3, 303)), "no further than the block");
+    assert_eq!(
+        history.skip_entries(history.blocks[delete_block].first, 10, is_old),
+        None,
+        "one of them must be read"
+    );
+    assert_eq!(history.skip_entries(19_990, 10, is_old), None, "its last one may not go yet");
+    assert_eq!(history.skip_entries(20_000, 10, is_old), None);
+}

@@ -1,0 +1,157 @@
+//! Determines which evicted leaves a reader will need.
+
+use std::sync::atomic::Ordering;
+
+use super::Table;
+use super::image::LeafImage;
+use super::inner::{Children, Inner, Node};
+use super::leaf::{Leaf, LeafRef, LeafRequest, PrefetchSet};
+
+/// The maximum number of records that a scan visits per step if each may cost a blocking read.
+const COLD_VISITS_MAX: usize = 32;
+
+/// The maximum bytes of leaves that a scan loads per step.
+const COLD_BYTES_MAX: usize = 2 << 20;
+
+/// The bytes of leaves that one command or query may name.
+const PREFETCH_BYTES_MAX: usize = 8 << 20;
+
+/// The keys from `from` to `end`, both included.
+#[derive(Clone, Copy)]
+pub struct ScanRange<'a> {
+    pub from: &'a [u8],
+    pub end: Option<&'a [u8]>,
+    /// Whether the scan runs in descending order.
+    pub reverse: bool,
+}
+
+/// Names the leaves for one turn of a command or query. All of them must fit in memory at once, so it stops at `PREFETCH_BYTES_MAX`.
+/// A turn that needs more reads them with blocking calls, until `Table::should_pause`.
+pub struct LeafPrefetcher<'a> {
+    table: &'a Table,
+    requests: &'a mut PrefetchSet,
+    /// Resident leaves count too. Otherwise each repetition would name further ones.
+    bytes: usize,
+}
+
+impl LeafPrefetcher<'_> {
+    /// Adds the leaf of `key` to `prefetch` if it is evicted. Otherwise marks the leaf as used, which delays its eviction.
+    pub fn add_key(&mut self, key: &[u8]) {
+        let table = self.table;
+        self.request_leaf(
+            table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1),
+        );
+    }
+
+    /// Like `key`, for the leaves that a scan visits until it has seen `records` records. Returns how many it sees at least.
+    pub fn add_range(&mut self, range: ScanRange<'_>, records: usize) -> usize {
+        self.table.for_each_leaf(range, records, |leaf| self.request_leaf(leaf))
+    }
+
+    /// Whether it ignores further leaves.
+    pub fn is_full(&self) -> bool {
+        self.bytes >= PREFETCH_BYTES_MAX
+    }
+
+    #[inline]
+    fn request_leaf(&mut self, leaf: &Leaf) {
+        if self.is_full() {
+            return;
+        }
+        self.bytes += leaf.bytes();
+        match leaf {
+            Leaf::Resident(resident) => resident.is_used.store(true, Ordering::Relaxed),
+            Leaf::Evicted(leaf_ref) => {
+                self.requests.push(LeafRequest { id: self.table.pool.paging.id, leaf_ref: *leaf_ref })
+            }
+        }
+    }
+}
+
+impl Table {
+    pub fn prefetcher<'a>(&'a self, requests: &'a mut PrefetchSet) -> LeafPrefetcher<'a> {
+        LeafPrefetcher { table: self, requests, bytes: 0 }
+    }
+
+    #[cfg(test)]
+    pub fn is_evicted(&self, key: &[u8]) -> bool {
+        self.leaves_from(key).0[0].resident_page().is_none()
+    }
+
+    /// Loads the evicted leaves of a scan into the read cache, with coalesced blocking reads. Use this only on a short-lived
+    /// view.
+    pub fn cache_range(&self, range: ScanRange<'_>, records: usize) {
+        let mut leaves = Vec::new();
+        self.for_each_leaf(range, records, |leaf| {
+            if let Leaf::Evicted(leaf_ref) = leaf {
+                leaves.push(*leaf_ref);
+            }
+        });
+        leaves.sort_unstable_by_key(|leaf_ref| leaf_ref.location.offset);
+        self.pool.paging.cache_leaves(&leaves);
+    }
+
+    /// Returns the leaves that hold the first `records` records from `from` on, or `None` if one is damaged. Blocks on evicted
+    /// leaves.
+    pub(crate) fn images_from(&self, from: &[u8], records: usize) -> Option<Vec<LeafImage>> {
+        let mut images = Vec::new();
+        self.for_each_leaf(ScanRange { from, end: None, reverse: false }, records, |leaf| {
+            images.push(match leaf {
+                Leaf::Resident(resident) => Some(LeafImage(resident.page.clone())),
+                Leaf::Evicted(leaf_ref) => self.read_saved(*leaf_ref),
+            });
+        });
+        images.into_iter().collect()
+    }
+
+    /// Reads a leaf of the newest checkpoint with a blocking call.
+    pub(crate) fn read_saved(&self, leaf_ref: LeafRef) -> Option<LeafImage> {
+        self.pool.paging.try_read(&[leaf_ref]).ok()?.pop().map(LeafImage)
+    }
+
+    fn for_each_leaf(&self, range: ScanRange<'_>, records: usize, mut visitor: impl FnMut(&Leaf)) -> usize {
+        let mut record_count = None;
+        let mut visitor = |leaf: &Leaf| {
+            visitor(leaf);
+            // Do not count the first leaf, because the scan may start after all of its records.
+            *record_count.insert(record_count.map_or(0, |record_count| record_count + leaf.records()))
+                < records
+        };
+        match &self.root {
+            Node::Leaf(leaf) => visitor(leaf),
+            Node::Inner(inner) => visit_leaves(inner, range, &mut visitor),
+        };
+        record_count.unwrap_or(0)
+    }
+
+    /// Returns a lower per-step limit if the first `records` records of a scan are too large to load at once. Like `visit_limit`,
+    /// this is only for queries.
+    pub fn record_limit(&self, range: ScanRange<'_>, records: usize) -> Option<usize> {
+        let (mut bytes, mut count) = (0, 0);
+        if self.evicted_count() > 0 {
+            self.for_each_leaf(range, records, |leaf| {
+                count += if bytes < COLD_BYTES_MAX { leaf.records() } else { 0 };
+                bytes += leaf.bytes();
+            });
+        }
+        (bytes > COLD_BYTES_MAX).then_some(count.max(2))
+    }
+
+    /// Limits the records per step of a scan without prefetching, to keep its thread responsive. The result depends on which
+    /// leaves are in memory, so only queries may use it, and only to decide where to pause.
+    pub fn visit_limit(&self, max: usize) -> usize {
+        if self.evicted_count() > 0 { max.min(COLD_VISITS_MAX) } else { max }
+    }
+}
+
+/// Calls `visitor` for each leaf of `range` in scan order. Stops and returns false as soon as `visitor` does.
+fn visit_leaves(node: &Inner, range: ScanRange<'_>, visitor: &mut impl FnMut(&Leaf) -> bool) -> bool {
+    let first = node.find(range.from);
+    let last = range.end.map_or(node.children.len() - 1, |end| node.find(end)).max(first);
+    (0..=last - first).map(|step| if range.reverse { last - step } else { first + step }).all(|index| {
+        match &node.children {
+            Children::Leaves(leaves) => visitor(&leaves[index]),
+            Children::Inners(inners) => visit_leaves(&inners[index], range, visitor),
+        }
+    })
+}

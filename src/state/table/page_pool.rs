@@ -1,0 +1,83 @@
+//! Page allocation for a table, with a scratch buffer and small free lists.
+//!
+//! A growing page moves to the next size class, and a neighbour soon needs the size that it vacates. Keeping a few free pages per
+//! class avoids most allocator calls and reuses memory that is still in the CPU cache.
+
+use std::sync::Arc;
+
+use super::changes::ChangeTracker;
+use super::leaf::Leaf;
+use super::page::{ALLOC_OVERHEAD, Page, SIZE_STEP};
+use super::paging::Paging;
+
+/// The maximum number of free pages kept of each size.
+const FREE_PAGES_MAX: usize = 4;
+/// The pooled sizes are one to eight times `SIZE_STEP`.
+const SIZE_CLASSES: usize = 8;
+
+#[derive(Default)]
+pub(super) struct PagePool {
+    /// The page being built.
+    pub scratch: Vec<u8>,
+    free_pages: [Vec<Page>; SIZE_CLASSES],
+    /// The copy-on-write cost, in pages copied. An inner node counts as the number of pages that take equally long to copy.
+    pub copied_pages: u64,
+    /// See `Table::superseded_bytes`.
+    pub superseded_bytes: u64,
+    pub changes: ChangeTracker,
+    pub paging: Paging,
+}
+
+impl PagePool {
+    pub fn for_view(&self) -> PagePool {
+        PagePool { changes: self.changes.for_view(), paging: self.paging.for_view(), ..PagePool::default() }
+    }
+
+    /// Marks the leaf as dirty and returns its page. Set `changes_first_key` if the write changes the first key or removes the
+    /// leaf.
+    #[inline]
+    pub fn mark_dirty<'a>(&mut self, leaf: &'a mut Leaf, changes_first_key: bool) -> &'a mut Page {
+        let leaf = self.paging.make_resident(leaf);
+        if Arc::strong_count(&leaf.page) > 1 {
+            self.superseded_bytes += leaf.page.len() as u64;
+        }
+        self.changes.mark_dirty(leaf, changes_first_key)
+    }
+
+    /// An exclusively owned page of `size` bytes, with arbitrary content.
+    pub fn allocate(&mut self, size: usize) -> Page {
+        let free_page = class_index(size).and_then(|class| self.free_pages[class].pop());
+        free_page.unwrap_or_else(|| std::iter::repeat_n(0, size).collect())
+    }
+
+    /// Copies `scratch` into a new page.
+    pub fn finish(&mut self) -> Page {
+        let scratch = std::mem::take(&mut self.scratch);
+        let mut page = self.allocate(scratch.len());
+        Arc::get_mut(&mut page).expect("the page is not shared").copy_from_slice(&scratch);
+        self.scratch = scratch;
+        page
+    }
+
+    /// Returns the page's bytes for writing, copying the page first if a view shares it.
+    pub fn make_mut<'a>(&mut self, page: &'a mut Page) -> &'a mut [u8] {
+        self.copied_pages += u64::from(Arc::strong_count(page) > 1);
+        Arc::make_mut(page)
+    }
+
+    /// Returns an unused page to the free list, unless a view still shares it.
+    pub fn recycle(&mut self, mut page: Page) {
+        if let Some(class) = class_index(page.len())
+            && self.free_pages[class].len() < FREE_PAGES_MAX
+            && Arc::get_mut(&mut page).is_some()
+        {
+            self.free_pages[class].push(page);
+        }
+    }
+}
+
+fn class_index(size: usize) -> Option<usize> {
+    let total = size + ALLOC_OVERHEAD;
+    (total.is_multiple_of(SIZE_STEP) && (1..=SIZE_CLASSES).contains(&(total / SIZE_STEP)))
+        .then(|| total / SIZE_STEP - 1)
+}

@@ -1,0 +1,134 @@
+//! CPU cache prefetching for lookups that are known in advance, so that their cache misses overlap.
+//!
+//! In a table larger than the CPU's caches, a lookup mostly waits for memory, because it chases pointers and commands run one at
+//! a time. This module descends for several keys in lockstep, so that their nodes are fetched in parallel. A node spans several
+//! allocations, so each level takes several steps, and each step prefetches the data of the next. The subsequent writes reuse the
+//! resulting paths.
+
+use super::inner::{Children, Inner, Node, PartialSearch};
+use super::leaf::Leaf;
+use super::page::{Page, PageView};
+use super::{PREFETCH_KEYS_MAX, Table, TreePath};
+
+/// Smaller tables fit into the CPU cache and need no prefetching.
+const PREFETCH_MIN_BYTES: u64 = 256 << 10;
+
+/// The paths to the most recently prefetched keys, in order. Each path is validated before use, so writes need not invalidate the
+/// cache.
+#[derive(Default)]
+pub(super) struct PathCache {
+    paths: [(u64, TreePath); PREFETCH_KEYS_MAX],
+    next: usize,
+    end: usize,
+}
+
+/// A cheap hash of the key, made of its length and its last eight bytes.
+fn key_tag(key: &[u8]) -> u64 {
+    key.last_chunk::<8>().map_or(0, |tail| u64::from_le_bytes(*tail)) ^ key.len() as u64
+}
+
+impl Table {
+    /// Returns the cache position of the key's path and its leaf, if the cached path still leads to the key.
+    #[inline]
+    pub(super) fn cached_path(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
+        let cache = self.path_cache.as_ref()?;
+        let index = (cache.next..cache.end).find(|index| cache.paths[*index].0 == key_tag(key))?;
+        let path = cache.paths[index].1;
+        let (slot, leaf) = (path.slot.ok()?, self.leaf(path)?);
+        let page = PageView(leaf.resident_page()?);
+        (slot < page.count() && page.key(slot) == *key).then_some((index, leaf))
+    }
+
+    /// Returns the cached path to `key` if it is still valid, and otherwise searches the tree.
+    #[inline]
+    pub(super) fn path_to(&mut self, key: &[u8]) -> TreePath {
+        match (self.cached_path(key).map(|found| found.0), &mut self.path_cache) {
+            (Some(index), Some(cache)) => {
+                cache.next = index + 1;
+                cache.paths[index].1
+            }
+            _ => self.locate(key),
+        }
+    }
+
+    /// Whether the table is large enough for `prefetch_paths` to help.
+    pub fn should_prefetch(&self) -> bool {
+        self.bytes > PREFETCH_MIN_BYTES
+    }
+
+    /// Prefetches the paths to up to `PREFETCH_KEYS_MAX` keys that will be looked up soon.
+    pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>]) {
+        let Node::Inner(root) = &self.root else { return };
+        let cache = self.path_cache.get_or_insert_default();
+        (cache.next, cache.end) = (0, keys.len().min(PREFETCH_KEYS_MAX));
+        cache.paths = Default::default();
+        let keys = &keys[..cache.end];
+        let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
+        let nodes = &mut nodes[..keys.len()];
+        let mut leaves: [Option<&Page>; PREFETCH_KEYS_MAX] = [None; PREFETCH_KEYS_MAX];
+        // All leaves have the same depth.
+        while let Some(first) = nodes.first() {
+            let is_last = matches!(first.children, Children::Leaves(_));
+            let paths = cache.paths.iter_mut().map(|(_, path)| path);
+            let children = find_children(nodes, keys);
+            for (((node, position), leaf), path) in nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths)
+            {
+                path.push(position);
+                match &node.children {
+                    Children::Leaves(pages) => {
+                        // Prefetch the page's header and slots.
+                        *leaf =
+                            pages[position].resident_page().inspect(|page| prefetch_lines(page.as_ptr(), 4));
+                    }
+                    Children::Inners(inners) => {
+                        *node = &inners[position];
+                        prefetch_lines(std::ptr::from_ref(*node).cast(), 3);
+                    }
+                }
+            }
+            if is_last {
+                break;
+            }
+            nodes.iter().for_each(|node| node.prefetch_sample());
+        }
+        for ((leaf, (tag, path)), key) in leaves.iter().zip(&mut cache.paths).zip(keys) {
+            let Some(page) = leaf else { continue };
+            if let Some((slot, position)) = PageView(page).candidate_slot(key.as_ref()) {
+                prefetch_lines(page.as_ptr().wrapping_add(position), 3);
+                (*tag, path.level, path.slot) = (key_tag(key.as_ref()), 0, Ok(slot));
+            }
+        }
+    }
+}
+
+/// `Inner::find` for each node and its key.
+#[inline]
+fn find_children(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; PREFETCH_KEYS_MAX] {
+    let (mut partials, mut children) = ([PartialSearch::Child(0); PREFETCH_KEYS_MAX], [0; PREFETCH_KEYS_MAX]);
+    for ((partial, node), key) in partials.iter_mut().zip(nodes).zip(keys) {
+        *partial = node.begin_find(key.as_ref());
+    }
+    for (((child, partial), node), key) in children.iter_mut().zip(partials).zip(nodes).zip(keys) {
+        *child = node.finish_find(partial, key.as_ref());
+    }
+    children
+}
+
+/// Prefetches consecutive cache lines.
+#[inline]
+pub(crate) fn prefetch_lines(start: *const u8, lines: usize) {
+    (0..lines).for_each(|line| prefetch_line(start.wrapping_add(line * 64)));
+}
+
+/// Prefetches a cache line.
+#[inline]
+pub(crate) fn prefetch_line(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a prefetch has no effect that the program can observe, and does not fault at any address.
+    unsafe {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        _mm_prefetch::<_MM_HINT_T0>(address.cast());
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = address;
+}

@@ -1,0 +1,135 @@
+//! The endpoints that the agent handles itself: registrations, tokens, `reload`, `join` and `leave`.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use quorate_doors::consul::local::{ApiError, Change, NO_LEADER, parse_token_update};
+use serde_json::{Value, json};
+
+use super::connection::BufferedResponse;
+use super::http::{ClientRequest, NO_SERVERS, failure_response};
+use super::{Agent, config, lock, sync};
+
+const NO_SCRIPTS: &str = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+/// The error that a server returns until the agent's heartbeat has registered the node.
+const NO_NODE: &str = "Missing node registration";
+
+fn empty_ok() -> BufferedResponse {
+    BufferedResponse { status: 200, headers: Vec::new(), body: Vec::new() }
+}
+
+/// Handles a request for one of the agent's own endpoints. Returns `None` if the request should be forwarded to a server.
+pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<BufferedResponse>, ApiError> {
+    let Some(rest) = request.path.strip_prefix("/v1/agent/").filter(|_| request.method == "PUT") else {
+        return Ok(None);
+    };
+    if agent.is_name_taken.load(Relaxed)
+        && ["service/", "check/", "maintenance"].iter().any(|prefix| rest.starts_with(prefix))
+    {
+        return Err(ApiError::new(
+            500,
+            "another host has this agent's name; give the agent another node_name",
+        ));
+    }
+    if let Some(change) = Change::parse(&request.path, request.query, request.body)? {
+        return register(agent, request, change).map(Some);
+    }
+    let internal_error = |error: String| ApiError::new(500, error);
+    let (command, argument) = rest.split_once('/').unwrap_or((rest, ""));
+    if matches!(command, "leave" | "reload" | "join" | "token") {
+        authorize(agent, request)?;
+    }
+    match command {
+        "leave" => agent.leave().map_err(internal_error)?,
+        "reload" => agent.reload().map_err(internal_error)?,
+        "join" => {
+            let (host, port) =
+                config::parse_server(argument, agent.config.tls.is_some()).map_err(internal_error)?;
+            agent
+                .probe(&agent.servers.add(&host, port))
+                .map_err(|error| internal_error(format!("Failed to join {argument}: {error}")))?;
+        }
+        "token" if !agent.config.has_acl => return Err(ApiError::new(401, "ACL support disabled")),
+        "token" => match parse_token_update(argument.as_bytes(), request.body)? {
+            ("default", secret) => agent.default_token.set(&secret),
+            ("agent", secret) => agent.agent_token.set(&secret),
+            _ => {}
+        },
+        // Servers trust an agent's status updates for probed checks, so the agent must not forward such updates from clients.
+        "check" => match argument.split_once('/').filter(|(_, id)| lock(&agent.registry).is_probed(id)) {
+            Some((_, id)) => {
+                return Err(internal_error(format!("CheckID {id:?} does not have associated TTL")));
+            }
+            None => return Ok(None),
+        },
+        _ => return Ok(None),
+    }
+    agent.sync_tasks.schedule_reconcile();
+    Ok(Some(empty_ok()))
+}
+
+/// Exits the process if the agent has left. Called after the response to `leave` has been sent.
+pub fn exit_if_left(agent: &Agent, leave_requested: bool) {
+    if leave_requested && agent.is_leaving.load(Relaxed) {
+        std::process::exit(0);
+    }
+}
+
+/// Checks with a server that the caller has `agent:write` on this node. If no server is reachable, the request is allowed only if
+/// ACLs are disabled.
+fn authorize(agent: &Agent, request: &ClientRequest<'_>) -> Result<(), ApiError> {
+    let body = json!([{"Resource": "agent", "Segment": agent.config.name, "Access": "write"}]).to_string();
+    let Some(response) =
+        agent.servers.call("POST /v1/internal/acl/authorize", &request.token, body.as_bytes())
+    else {
+        return if agent.config.has_acl { Err(ApiError::new(500, NO_SERVERS)) } else { Ok(()) };
+    };
+    let decisions: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    match response.status {
+        200 if decisions[0]["Allow"] == true => Ok(()),
+        200 => Err(ApiError::new(
+            403,
+            format!("Permission denied: the token lacks permission 'agent:write' on {:?}", agent.config.name),
+        )),
+        500 if !agent.config.has_acl => Ok(()),
+        status => Err(ApiError::new(status, String::from_utf8_lossy(&response.body).into_owned())),
+    }
+}
+
+/// Forwards a registration change to a server, which authorizes and applies it, and then records it in the local registry.
+fn register(
+    agent: &Agent,
+    request: &ClientRequest<'_>,
+    change: Change,
+) -> Result<BufferedResponse, ApiError> {
+    if change.has_script() && !agent.config.allows_scripts {
+        return Err(ApiError::new(500, NO_SCRIPTS));
+    }
+    // With this parameter a server would authorize the change for another node.
+    if request.param("node").is_some() {
+        return Err(ApiError::new(
+            400,
+            "an agent has only the services and checks of its own node; omit the parameter node",
+        ));
+    }
+    let change_lock = lock(&agent.change_lock);
+    let has_target = lock(&agent.registry).has_target(&change);
+    let forward =
+        || request.forward(agent).map_or_else(|failure| failure_response(&failure), |(response, _)| response);
+    let mut response = forward();
+    // The catalog has lost the service or check, which the server needs to authorize the change. Restore it and retry.
+    if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {
+        response = forward();
+    }
+    let is_sent = response.status == 200;
+    // Without ACLs there is nothing to authorize, so accept the change now and sync the catalog later.
+    let is_deferred = !agent.config.has_acl
+        && has_target
+        && [NO_SERVERS, NO_LEADER, NO_NODE].iter().any(|text| response.is_error(text));
+    if !is_sent && !is_deferred {
+        return Ok(response);
+    }
+    lock(&agent.registry).apply(change, &request.token, is_sent);
+    agent.sync_tasks.schedule_reconcile();
+    agent.save().map_err(|error| ApiError::new(500, error))?;
+    Ok(if is_sent { response } else { empty_ok() })
+}

@@ -1,0 +1,154 @@
+//! The replacement for gossip. Every second, the agent probes its server and sends it a heartbeat.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::servers::Server;
+use super::{Agent, lock};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Heartbeater {
+    /// The current server had no leader in the last round.
+    was_leaderless: bool,
+    /// The last message logged, used to suppress repeats.
+    last_logged: String,
+}
+
+impl Agent {
+    /// Returns whether the server has a leader. Also learns its DNS port and the other servers.
+    pub(super) fn probe(&self, server: &Server) -> Result<bool, String> {
+        let request = self.servers.build_request("GET /v1/internal/agent/server", &[], "", b"");
+        let response = self
+            .servers
+            .send_with_timeout(server, &request, REQUEST_TIMEOUT)
+            .map_err(|error| error.to_string())?;
+        let info: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let datacenter = info["Datacenter"].as_str();
+        server.is_other_datacenter.store(datacenter != Some(&self.config.datacenter), Relaxed);
+        let datacenter =
+            datacenter.ok_or("this is not the HTTP port of a quorate server that supports agents")?;
+        if datacenter != self.config.datacenter {
+            return Err(format!(
+                "it is in the datacenter {datacenter}, and this agent in {}",
+                self.config.datacenter
+            ));
+        }
+        server.dns_port.store(info["DNS"].as_u64().unwrap_or(0) as u16, Relaxed);
+        // Servers on different hosts usually have the same port.
+        let hosts = info["Servers"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        for host in hosts.filter(|host| !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())) {
+            self.servers.add(host, server.port);
+        }
+        self.servers.all_unreachable.store(false, Relaxed);
+        Ok(info["HasLeader"] == true)
+    }
+
+    /// Removes the node with its services from the catalog. The registrations come back at the next start.
+    pub(super) fn leave(&self) -> Result<(), String> {
+        self.is_leaving.store(true, Relaxed);
+        let _guards = (lock(&self.heartbeat_lock), lock(&self.change_lock));
+        if self.is_name_taken.load(Relaxed) {
+            return Ok(());
+        }
+        let body = json!({"Node": self.config.name}).to_string();
+        match self.servers.call("PUT /v1/catalog/deregister", &self.internal_token(), body.as_bytes()) {
+            Some(response) if response.status == 200 => tracing::info!("the node has left"),
+            Some(response) => {
+                tracing::warn!("the node stays in the catalog: {}", String::from_utf8_lossy(&response.body))
+            }
+            None => tracing::warn!("the node stays in the catalog, because no server answers"),
+        }
+        Ok(())
+    }
+}
+
+impl Heartbeater {
+    pub fn run(mut self, agent: &Agent) {
+        loop {
+            std::thread::sleep(INTERVAL);
+            self.tick(agent);
+        }
+    }
+
+    pub fn tick(&mut self, agent: &Agent) {
+        let outcome = self.choose_server(agent).and_then(|server| {
+            let _guard = lock(&agent.heartbeat_lock);
+            if !agent.is_leaving.load(Relaxed) {
+                send_heartbeat(agent, &server).map_err(|error| {
+                    format!("the heartbeat to {}:{} has failed: {error}", server.host, server.port)
+                })?;
+            }
+            Ok(format!("using the server {}:{}", server.host, server.port))
+        });
+        let (Ok(line) | Err(line)) = &outcome;
+        if std::mem::replace(&mut self.last_logged, line.clone()) == *line {
+            return;
+        }
+        match outcome {
+            Ok(line) => tracing::info!("{line}"),
+            Err(line) => tracing::warn!("{line}"),
+        }
+        agent.sync_tasks.schedule_reconcile();
+    }
+
+    /// Returns the first server that has a leader, and marks the servers before it as failed.
+    fn choose_server(&mut self, agent: &Agent) -> Result<Arc<Server>, String> {
+        let (mut leaderless, mut errors) = (Vec::new(), Vec::new());
+        for server in agent.servers.by_priority() {
+            match agent.probe(&server) {
+                Ok(true) => {
+                    leaderless.iter().for_each(|server| agent.servers.mark_failed(server));
+                    self.was_leaderless = false;
+                    return Ok(server);
+                }
+                // Tolerate one round without a leader. It is probably an election, which should not abort requests.
+                Ok(false) if !std::mem::replace(&mut self.was_leaderless, true) => return Ok(server),
+                Ok(false) => leaderless.push(server),
+                Err(error) => {
+                    agent.servers.mark_failed(&server);
+                    errors.push(format!("{}:{}: {error}", server.host, server.port));
+                }
+            }
+        }
+        if !leaderless.is_empty() {
+            return Err("the servers have no leader".into());
+        }
+        agent.servers.all_unreachable.store(true, Relaxed);
+        errors.sort();
+        Err(format!(
+            "no server answers; check retry_join, and client_addr on the servers. {}",
+            errors.join("; ")
+        ))
+    }
+}
+
+fn send_heartbeat(agent: &Agent, server: &Server) -> Result<(), String> {
+    let node = json!({"Node": agent.config.name, "ID": agent.id, "Address": agent.config.address, "Meta": *lock(&agent.meta)});
+    let request = agent.servers.build_request(
+        "PUT /v1/internal/agent/heartbeat",
+        &[],
+        &agent.internal_token(),
+        node.to_string().as_bytes(),
+    );
+    let response = agent
+        .servers
+        .send_with_timeout(server, &request, REQUEST_TIMEOUT)
+        .map_err(|error| error.to_string())?;
+    let text = String::from_utf8_lossy(&response.body);
+    let is_name_taken = response.status == 409 || text.contains("is reserved by node");
+    if is_name_taken || response.status == 200 {
+        agent.is_name_taken.store(is_name_taken, Relaxed);
+    }
+    match response.status {
+        200 => Ok(()),
+        403 => Err(format!("{text}; acl.tokens.agent needs node:write on this node")),
+        _ => Err(text.into_owned()),
+    }
+}

@@ -1,0 +1,256 @@
+//! `quorate move` moves a live etcd cluster to this cluster, or back. The leader executes each step, and this command shows the
+//! progress.
+
+mod status;
+
+use std::io::{BufRead, IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::tools::nodes::{self, AdminTargets, SETTLE_TIMEOUT};
+
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    step: Step,
+}
+
+#[derive(clap::Args)]
+struct Confirmation {
+    /// Do not prompt for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(clap::Args)]
+struct PauseLimit {
+    /// Roll the step back if it has paused writes for this long.
+    #[arg(long, value_name = "MS", default_value_t = quorate_mover::MoveCommand::PAUSE_MAX.as_millis())]
+    max_pause_ms: u64,
+}
+
+#[derive(clap::Subcommand)]
+enum Step {
+    /// Examine etcd and this cluster. Changes nothing.
+    Check(AdminTargets),
+    /// Copy etcd's data, then replicate its changes.
+    Start {
+        /// Discard the existing copy and load it again.
+        #[arg(long)]
+        again: bool,
+        #[command(flatten)]
+        nodes: AdminTargets,
+    },
+    /// Show the phase, the lag, the last verification, etcd's clients and the next step.
+    Status {
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        nodes: AdminTargets,
+    },
+    /// Run the steps of a switch without fencing etcd, and predict the write pause.
+    Rehearse(AdminTargets),
+    /// Fence etcd and make this cluster the primary. Changes are then replicated back to etcd.
+    Switch {
+        /// Switch even if other clients still have watches on etcd.
+        #[arg(long)]
+        leave_clients: bool,
+        /// Confirm that only this cluster can reach etcd's client port. Needed if etcd has authentication on.
+        #[arg(long)]
+        port_closed: bool,
+        #[command(flatten)]
+        pause: PauseLimit,
+        #[command(flatten)]
+        consent: Confirmation,
+        #[command(flatten)]
+        nodes: AdminTargets,
+    },
+    /// Make etcd the primary again. This cluster then replicates from etcd.
+    Back {
+        #[command(flatten)]
+        pause: PauseLimit,
+        #[command(flatten)]
+        consent: Confirmation,
+        #[command(flatten)]
+        nodes: AdminTargets,
+    },
+    /// End the move and leave etcd fenced. This cannot be undone.
+    Finish {
+        /// End the move while etcd is the primary. Both clusters continue independently, and this one keeps its copy.
+        #[arg(long)]
+        detach: bool,
+        #[command(flatten)]
+        consent: Confirmation,
+        #[command(flatten)]
+        nodes: AdminTargets,
+    },
+    /// Send a sample of the clients' reads to both systems. Without a flag, show the differences so far.
+    Compare {
+        /// Compare one in N reads from now on.
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        one_in: Option<u32>,
+        /// Stop comparing.
+        #[arg(long, conflicts_with = "one_in")]
+        stop: bool,
+        #[command(flatten)]
+        nodes: AdminTargets,
+    },
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub fn run(args: Args) -> Result<(), String> {
+    let query = |flags: &[(&str, bool)]| {
+        flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&")
+    };
+    match args.step {
+        Step::Check(nodes) => {
+            run_command(&nodes, "check").map(|_| println!("nothing stands in the way of a move"))
+        }
+        Step::Start { again: reload, nodes } => {
+            run_command(&nodes, &format!("start?{}", query(&[("again", reload)])))?;
+            await_verification(&nodes)
+        }
+        Step::Status { json: true, nodes } => fetch_report(&nodes).map(|report| println!("{report:#}")),
+        Step::Status { nodes, .. } => {
+            fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report)))
+        }
+        Step::Rehearse(nodes) => run_command(&nodes, "rehearse")
+            .map(|result| println!("predicted: no writes for {} ms", result["pause_ms"])),
+        Step::Switch { leave_clients, port_closed, pause, consent, nodes } => {
+            consent.confirm("Fence etcd, and let this cluster lead?")?;
+            let flags = query(&[("leave-clients", leave_clients), ("port-closed", port_closed)]);
+            let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
+            println!("this cluster leads; no writes for {} ms", result["pause_ms"]);
+            Ok(())
+        }
+        Step::Back { pause, consent, nodes } => {
+            consent.confirm("Let etcd lead again?")?;
+            run_command(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms))
+                .map(|result| println!("etcd leads; no writes for {} ms", result["pause_ms"]))
+        }
+        Step::Finish { detach, consent, nodes } => {
+            consent.confirm("End the move? This cannot be undone.")?;
+            print_seal(&nodes);
+            run_command(&nodes, &format!("finish?{}", query(&[("detach", detach)])))?;
+            println!("the move is over; remove the `move-*` keys from the configuration");
+            Ok(())
+        }
+        Step::Compare { one_in, stop, nodes } => {
+            if one_in.is_some() || stop {
+                run_command(&nodes, &format!("compare?one-in={}", one_in.unwrap_or(0)))?;
+            }
+            let report = fetch_report(&nodes)?;
+            println!("{}", status::format_comparison(&report["compare"]));
+            if report["compare"]["differences"] != 0 {
+                print!("{}", status::format_differences(&fetch_data(&nodes)?));
+            }
+            Ok(())
+        }
+    }
+}
+
+impl Confirmation {
+    fn confirm(&self, prompt: &str) -> Result<(), String> {
+        if self.yes {
+            return Ok(());
+        }
+        if !std::io::stdin().is_terminal() {
+            return Err("there is no terminal to ask for a confirmation; pass --yes".into());
+        }
+        print!("{prompt} [y/N] ");
+        let mut line = String::new();
+        std::io::stdout()
+            .flush()
+            .and_then(|()| std::io::stdin().lock().read_line(&mut line))
+            .map_err(|error| error.to_string())?;
+        if matches!(line.trim(), "y" | "yes") { Ok(()) } else { Err("nothing was changed".into()) }
+    }
+}
+
+/// Fetches the leader's report on the move. Retries during an election.
+fn fetch_report(nodes: &AdminTargets) -> Result<Value, String> {
+    let start = Instant::now();
+    loop {
+        match nodes::send_command(&nodes.node_with_leader()?.endpoint, "GET", "/move") {
+            Ok(report) if report["phase"].is_null() => return Err(status::as_text(&report["trouble"]).into()),
+            Err(error) if start.elapsed() < SETTLE_TIMEOUT && error.contains("the leader") => {
+                std::thread::sleep(4 * POLL_INTERVAL)
+            }
+            result => return result,
+        }
+    }
+}
+
+fn fetch_data(nodes: &AdminTargets) -> Result<Value, String> {
+    // Prefer the leader, which has applied the latest step. Fall back to another node if the leader's admin address is unknown.
+    let node = nodes.leader().or_else(|_| nodes.node_with_leader())?;
+    nodes::send_command(&node.endpoint, "GET", "/move/data")
+}
+
+/// Prints the password that seals etcd. The operator needs it to unseal etcd if this cluster is lost.
+fn print_seal(nodes: &AdminTargets) {
+    if let Some(user) = fetch_data(nodes).ok().as_ref().and_then(|data| data["seal"].as_str()) {
+        println!(
+            "etcd is sealed by a password. Keep it: `etcdctl --user {user} auth disable` removes the seal by hand"
+        );
+    }
+}
+
+/// Starts a move command and prints its steps until it finishes.
+fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value, String> {
+    let id = nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["order"].take();
+    let mut printed = (0, 0);
+    loop {
+        let command = fetch_report(nodes)?["order"].take();
+        if command["id"] != id {
+            return Err(
+                "the leader has changed during the step; see `quorate move status` for what has taken effect"
+                    .into(),
+            );
+        }
+        for step in status::as_array(&command["steps"]).iter().skip(printed.0) {
+            println!(
+                "{:>9.1} ms  {}",
+                step["ms"].as_f64().unwrap_or_default(),
+                status::as_text(&step["what"])
+            );
+            if step["what"] == "preparing the seal" {
+                print_seal(nodes);
+            }
+        }
+        status::as_array(&command["notes"])
+            .iter()
+            .skip(printed.1)
+            .for_each(|note| println!("{}", status::as_text(note)));
+        printed = (status::as_array(&command["steps"]).len(), status::as_array(&command["notes"]).len());
+        match command["error"].as_str() {
+            Some(error) => return Err(error.to_owned()),
+            None if command["done"] == true => return Ok(command),
+            None => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Prints the progress of the initial load until the copy has been verified.
+fn await_verification(nodes: &AdminTargets) -> Result<(), String> {
+    let (mut last_line, mut printed_at) = (String::new(), Instant::now());
+    loop {
+        let report = fetch_report(nodes)?;
+        if let Some(error) = report["proof"]["failure"].as_str() {
+            return Err(format!("the proof has failed: {error}"));
+        }
+        let line = status::summary(&report);
+        if report["proof"]["equal"] == true && !report["lag"]["ms"].is_null() || report["phase"] == "none" {
+            println!("{line}");
+            return Ok(());
+        }
+        let line = format!("{line}\n{}", status::as_text(&report["trouble"]));
+        if line != last_line && printed_at.elapsed() >= Duration::from_secs(1) {
+            println!("{}", line.trim_end());
+            (last_line, printed_at) = (line, Instant::now());
+        }
+        std::thread::sleep(2 * POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,325 @@
+//! Writers under load that record what was acknowledged, with its value and revision.
+//!
+//! Every writer has its own keys and writes each key once. A key's value and revision are therefore final once acknowledged, so a
+//! read has only one correct result. Each writer also rewrites one counter key in an exactly-once session. The version of that
+//! key counts how many of these writes were applied.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use quorate_base::Rng;
+use quorate_client::{Client, Config, Error, Kv, Range, Session};
+
+use super::cluster::{Node, await_agreement};
+use super::poll_until;
+
+/// The timeout for one request. After a timeout, the writer switches to another server.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for reading everything back.
+const READ_BACK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// One writer's record of its writes.
+#[derive(Default)]
+pub struct WriteHistory {
+    /// The value and revision of each acknowledged write, by key.
+    pub acked: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
+    /// Writes with an unknown outcome, which may or may not have been applied.
+    pub unknown: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The number of acknowledged writes to the counter key. `counter_unknown` counts those with an unknown outcome.
+    pub counter_acked: u64,
+    pub counter_unknown: u64,
+}
+
+/// State that the writers and the test share.
+struct Shared {
+    stop: AtomicBool,
+    paused: AtomicBool,
+    started_at: Instant,
+    acks: AtomicU64,
+    reads: AtomicU64,
+    /// The first violation that a writer has found.
+    violation: Mutex<Option<String>>,
+    histories: Vec<Mutex<WriteHistory>>,
+}
+
+pub struct WriterPool {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl WriterPool {
+    /// Starts `writers`, spread over the servers.
+    pub fn start(servers: Vec<String>, writers: usize, seed: u64) -> WriterPool {
+        WriterPool::paced(servers, writers, seed, Duration::ZERO)
+    }
+
+    /// Like `start`, but each writer sleeps for `pause` after each request.
+    pub fn paced(servers: Vec<String>, writers: usize, seed: u64, pause: Duration) -> WriterPool {
+        let shared = Arc::new(Shared {
+            stop: AtomicBool::new(false),
+            paused: AtomicBool::new(false),
+            started_at: Instant::now(),
+            acks: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            violation: Mutex::new(None),
+            histories: (0..writers).map(|_| Mutex::new(WriteHistory::default())).collect(),
+        });
+        let mut seeds = Rng::new(seed);
+        let spawn = |id: usize| {
+            let (shared, rng, mut servers) = (shared.clone(), seeds.fork(), servers.clone());
+            let count = servers.len();
+            servers.rotate_left(id % count);
+            std::thread::spawn(move || Writer { id, shared, rng, servers, next_key: 0, pause }.run())
+        };
+        let threads = (0..writers).map(spawn).collect();
+        WriterPool { shared, threads }
+    }
+
+    pub fn acks(&self) -> u64 {
+        self.shared.acks.load(Ordering::SeqCst)
+    }
+
+    /// Waits until a write sent after this call is acknowledged, and returns the time taken. Skips one acknowledgement per
+    /// writer, because those may already have been in flight.
+    pub fn time_to_ack(&self, limit: Duration) -> Duration {
+        let (before, start) = (self.acks(), Instant::now());
+        let elapsed = poll_until(limit, || {
+            (self.acks() > before + self.shared.histories.len() as u64).then(|| start.elapsed())
+        });
+        self.check();
+        elapsed.unwrap_or_else(|| panic!("no write was acknowledged within {limit:?}"))
+    }
+
+    /// Runs `work` while the writers send no new requests.
+    pub fn while_paused(&self, work: impl FnOnce()) {
+        self.shared.paused.store(true, Ordering::SeqCst);
+        work();
+        self.shared.paused.store(false, Ordering::SeqCst);
+    }
+
+    /// Fails if a writer has found a violation.
+    pub fn check(&self) {
+        if let Some(violation) = self.shared.violation.lock().unwrap().clone() {
+            panic!("{violation}");
+        }
+    }
+
+    /// Stops the writers and returns their histories.
+    pub fn finish(mut self) -> Vec<WriteHistory> {
+        self.shared.stop.store(true, Ordering::SeqCst);
+        self.threads.drain(..).for_each(|thread| thread.join().expect("writers report, they do not panic"));
+        self.check();
+        let (acks, reads) = (self.acks(), self.shared.reads.load(Ordering::SeqCst));
+        assert!(
+            acks > 0 && reads > 0,
+            "nothing was tested: {acks} writes acknowledged, {reads} reads checked"
+        );
+        self.shared.histories.iter().map(|history| std::mem::take(&mut *history.lock().unwrap())).collect()
+    }
+}
+
+impl Drop for WriterPool {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::SeqCst);
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
+}
+
+struct Writer {
+    id: usize,
+    shared: Arc<Shared>,
+    rng: Rng,
+    servers: Vec<String>,
+    next_key: u64,
+    pause: Duration,
+}
+
+impl Writer {
+    fn run(mut self) {
+        let (mut plain_client, mut session_client) = (None, None);
+        while !self.shared.stop.load(Ordering::SeqCst) {
+            if self.shared.paused.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_millis(10));
+                continue;
+            }
+            let result = match self.rng.below(8) {
+                0 => self.with_client(&mut session_client, true, Writer::increment),
+                1 | 2 => self.with_client(&mut plain_client, false, Writer::read),
+                _ => self.with_client(&mut plain_client, false, Writer::write),
+            };
+            if let Err(violation) = result {
+                let violation =
+                    format!("writer {} (seconds {:.1}): {violation}", self.id, self.elapsed_secs());
+                self.shared.violation.lock().unwrap().get_or_insert(violation);
+                return;
+            }
+            std::thread::sleep(self.pause);
+        }
+    }
+
+    fn elapsed_secs(&self) -> f64 {
+        self.shared.started_at.elapsed().as_secs_f64()
+    }
+
+    /// Calls `step` with a client, and connects it if necessary. After an error the next server is used.
+    fn with_client(
+        &mut self,
+        client: &mut Option<Client>,
+        exactly_once: bool,
+        step: impl Fn(&mut Writer, &mut Client) -> Result<Result<(), Error>, String>,
+    ) -> Result<(), String> {
+        if client.is_none() {
+            let mut config = Config::new(self.servers.clone()).timeout(TIMEOUT);
+            config.connect_timeout = TIMEOUT / 2;
+            if exactly_once {
+                config = config.exactly_once(Session { window: 4, ttl: Duration::from_secs(60) });
+            }
+            *client = Client::connect(config).ok();
+        }
+        let failed = match client {
+            Some(client) => step(self, client)?.is_err(),
+            None => true,
+        };
+        if failed {
+            *client = None;
+            self.servers.rotate_left(1);
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, client: &mut Client) -> Result<Result<(), Error>, String> {
+        let key = format!("w{:02}/{:08}", self.id, self.next_key).into_bytes();
+        let length = self.rng.between(16, 300) as usize;
+        let mut value = format!("{:016x}", self.rng.next_u64()).into_bytes();
+        value.resize(length, b'a' + (self.next_key % 26) as u8);
+        self.next_key += 1;
+        let result = client.put(&key, &value);
+        let mut history = self.shared.histories[self.id].lock().unwrap();
+        match result {
+            Ok(revision) => {
+                let previous = history.acked.last_key_value().map_or(0, |(_, (_, previous))| *previous);
+                if revision <= previous {
+                    return Err(format!("a write got revision {revision}, an earlier one {previous}"));
+                }
+                history.acked.insert(key, (value, revision));
+                drop(history);
+                self.shared.acks.fetch_add(1, Ordering::SeqCst);
+                Ok(Ok(()))
+            }
+            Err(error) => {
+                history.unknown.insert(key, value);
+                Ok(Err(error))
+            }
+        }
+    }
+
+    /// Reads and verifies a key that any writer has had acknowledged.
+    fn read(&mut self, client: &mut Client) -> Result<Result<(), Error>, String> {
+        let writer = self.rng.below(self.shared.histories.len() as u64) as usize;
+        let expected = {
+            let history = self.shared.histories[writer].lock().unwrap();
+            // The latest writes are the most likely to be lost.
+            let skip = self.rng.below(4) as usize * self.rng.below(20) as usize;
+            history.acked.iter().rev().nth(skip).map(|(key, acked)| (key.clone(), acked.clone()))
+        };
+        let Some((key, (value, revision))) = expected else { return Ok(Ok(())) };
+        match client.get(&key) {
+            Ok(actual) => {
+                self.shared.reads.fetch_add(1, Ordering::SeqCst);
+                check_record(&key, &value, revision, actual.as_ref()).map(Ok)
+            }
+            Err(error) => Ok(Err(error)),
+        }
+    }
+
+    fn increment(&mut self, client: &mut Client) -> Result<Result<(), Error>, String> {
+        let result = client.put(counter_key(self.id).as_bytes(), b"counted");
+        let mut history = self.shared.histories[self.id].lock().unwrap();
+        match result {
+            Ok(_) => {
+                history.counter_acked += 1;
+                drop(history);
+                self.shared.acks.fetch_add(1, Ordering::SeqCst);
+                Ok(Ok(()))
+            }
+            Err(error) => {
+                history.counter_unknown += 1;
+                Ok(Err(error))
+            }
+        }
+    }
+}
+
+fn counter_key(writer: usize) -> String {
+    format!("counter/{writer:02}")
+}
+
+fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) -> Result<(), String> {
+    let name = String::from_utf8_lossy(key);
+    match actual {
+        None => Err(format!("{name}, acknowledged at revision {revision}, is not there")),
+        Some(actual) if actual.value != value => {
+            Err(format!("{name} has another value than was acknowledged"))
+        }
+        Some(actual) if actual.modified != revision => {
+            Err(format!("{name} was acknowledged at revision {revision}, it has {}", actual.modified))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// Reads all keys through each node, and compares them with the writers' histories and with the other nodes.
+pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
+    await_agreement(nodes);
+    let mut first: Option<Vec<Kv>> = None;
+    for node in nodes {
+        let mut client =
+            poll_until(READ_BACK_TIMEOUT, || Client::connect(Config::new([node.native.clone()])).ok())
+                .expect("a node that is ready");
+        let all_keys = Range { key: b"\0".to_vec(), end: b"\0".to_vec(), ..Range::default() };
+        // Retry, because a stalled machine causes elections, during which reads fail.
+        let linearizable =
+            poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("a quorum");
+        client.local_reads(true);
+        let local =
+            poll_until(READ_BACK_TIMEOUT, || client.range(all_keys.clone()).ok()).expect("its own state");
+        assert!(linearizable.kvs == local.kvs, "node {}'s own state is not what the cluster says", node.id);
+        audit_node(&local.kvs, histories);
+        assert!(*first.get_or_insert(local.kvs.clone()) == local.kvs, "node {} holds another state", node.id);
+    }
+}
+
+fn audit_node(actual: &[Kv], histories: &[WriteHistory]) {
+    let mut actual: BTreeMap<&[u8], &Kv> = actual.iter().map(|kv| (&kv.key[..], kv)).collect();
+    for (writer, history) in histories.iter().enumerate() {
+        for (key, (value, revision)) in &history.acked {
+            let kv = actual.remove(&key[..]);
+            check_record(key, value, *revision, kv).unwrap_or_else(|violation| panic!("{violation}"));
+        }
+        for (key, value) in &history.unknown {
+            if let Some(kv) = actual.remove(&key[..]) {
+                assert!(
+                    kv.value == *value,
+                    "{} has a value that was never written",
+                    String::from_utf8_lossy(key)
+                );
+            }
+        }
+        let write_count = actual.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);
+        assert!(
+            (history.counter_acked..=history.counter_acked + history.counter_unknown).contains(&write_count),
+            "an exactly-once key was written {write_count} times; {} were acknowledged, {} are in doubt",
+            history.counter_acked,
+            history.counter_unknown
+        );
+    }
+    // Tests write keys under "mark/" directly and check them on their own.
+    let unexpected_keys = actual.keys().filter(|key| !key.starts_with(b"mark/"));
+    let unexpected_keys: Vec<_> = unexpected_keys.map(|key| String::from_utf8_lossy(key)).collect();
+    assert!(unexpected_keys.is_empty(), "keys that were never written: {unexpected_keys:?}");
+}
