@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use quorate_base::Permission;
 use quorate_doors::zk::pages::COMMANDS;
-use quorate_drive::admin::ENDPOINTS;
+use quorate_runtime::admin::ENDPOINTS;
 use quorate_tls::{self as tls, Socket};
 use support::cluster::{QUORATE, get};
 use support::pki::{Authority, Credentials};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// APIs that cause nondeterminism. Only the code under `IO_PATHS` may use them.
 const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
-const IO_PATHS: &[&str] = &["drive", "client", "tools", "tls", "search", "sim/command", "main.rs"];
+const IO_PATHS: &[&str] = &["runtime", "client", "tools", "tls", "search", "sim/command", "main.rs"];
 
 fn collect_sources(dir: &Path, paths: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -53,7 +53,7 @@ fn pipeline_and_runtime_mention_no_door() {
     assert!(doors.len() > 2, "{doors:?}");
     let mut violations = Vec::new();
     for (file, text) in &sources {
-        if !["pipeline/", "drive/"].iter().any(|part| file.starts_with(part)) {
+        if !["pipeline/", "runtime/"].iter().any(|part| file.starts_with(part)) {
             continue;
         }
         for (number, line) in text.lines().enumerate() {
@@ -78,7 +78,7 @@ fn simulated_code_is_deterministic() {
             let code = line.split("//").next().unwrap();
             for call in NONDETERMINISTIC_APIS.iter().filter(|call| code.contains(**call)) {
                 violations.push(format!(
-                    "src/{file}:{}: `{call}` belongs into `drive`, `client` or `tools`",
+                    "src/{file}:{}: `{call}` belongs into `runtime`, `client` or `tools`",
                     number + 1
                 ));
             }

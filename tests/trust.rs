@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_base::{Membership, NodeId};
-use quorate_drive::{QueryTarget, query_peer};
 use quorate_pipeline::peer::{DirKey, MemberList, PeerQuery, Secrets};
+use quorate_runtime::{QueryTarget, query_peer};
 use serde_json::Value;
 use support::cluster::{self, Cluster};
 use support::poll_until;

@@ -2,12 +2,12 @@
 //! workload covers inserts, overwrites, compactions and concurrent snapshots.
 
 use quorate_base::{Index, Nanos, Origin, Rng};
-use quorate_drive as drive;
 use quorate_pipeline::apply::{COMMANDS_PER_COPY, COMMANDS_PER_TURN};
 use quorate_pipeline::snapshots::RECORDS_PER_STEP;
 use quorate_realms::kv::ops::{Op, Put, Write};
 use quorate_realms::machine::{ApplyResult, Machine};
 use quorate_realms::{ApplyContext, Effects, kv};
+use quorate_runtime as runtime;
 use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
 use quorate_state::table::PREFETCH_KEYS_MAX;
 use quorate_state::{Command, Envelope, RealmId};
@@ -39,8 +39,8 @@ pub struct Args {
 
 pub fn run(args: Args) -> Result<(), String> {
     // Use the same memory settings as the server.
-    drive::use_huge_pages();
-    drive::start_prefault_thread().map_err(|error| error.to_string())?;
+    runtime::use_huge_pages();
+    runtime::start_prefault_thread().map_err(|error| error.to_string())?;
     let mut harness = ApplyHarness::new(&args);
     if args.fill {
         harness.put_all(0..args.keys)?;
@@ -92,7 +92,7 @@ impl ApplyHarness<'_> {
             self.machine.poll_due_commands(Nanos(self.index + 1), 1, &mut body);
             let mut rest = &body[..];
             while !rest.is_empty() {
-                drive::check_heap_growth();
+                runtime::check_heap_growth();
                 let start = thread_cpu_secs();
                 rest = self.turn(rest)?;
                 self.turn_cpu_secs.push(thread_cpu_secs() - start);

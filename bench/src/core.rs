@@ -11,14 +11,14 @@ use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
-use quorate_drive::config::Runtime;
-use quorate_drive::{self as drive, DataDir, FileDisk, LoopSetup, LoopWaker};
 use quorate_journal::{ExpectedOwner, Params, format, open};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_realms::register;
+use quorate_runtime::config::Runtime;
+use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
 use quorate_state::{Envelope, RealmId};
 
 #[derive(clap::Args)]
@@ -164,7 +164,7 @@ pub fn run(args: Args) -> Result<(), String> {
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
             let (core, mut edge_channels, _admin) =
-                CoreStages::new(drive::now(), journal, &mut files, &tuning, 1).expect("wire");
+                CoreStages::new(runtime::now(), journal, &mut files, &tuning, 1).expect("wire");
             let waker = LoopWaker::new().expect("doorbell");
             let setup = LoopSetup {
                 listeners: vec![(Listener::PEERS, listener)],
@@ -185,8 +185,8 @@ pub fn run(args: Args) -> Result<(), String> {
                 payload,
                 finished: false,
             };
-            let bench = drive::run(Runtime::Ring, setup, bench).expect("loop");
-            let status = bench.core.order.status(drive::now());
+            let bench = runtime::run(Runtime::Ring, setup, bench).expect("loop");
+            let status = bench.core.order.status(runtime::now());
             (status, thread_cpu_secs())
         }));
     }

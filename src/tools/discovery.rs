@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::{ClusterId, Membership, NodeId, host_of};
-use quorate_drive::config::Config;
-use quorate_drive::{self as drive, QueryTarget};
 use quorate_pipeline::peer::{MemberList, PeerQuery, Secrets};
+use quorate_runtime::config::Config;
+use quorate_runtime::{self as runtime, QueryTarget};
 use rustls::ClientConfig;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ pub fn query_members<'p>(
     tls: Option<&Arc<ClientConfig>>,
     addresses: impl Iterator<Item = &'p str>,
 ) -> Result<Vec<MembersResult>, String> {
-    let secrets = drive::load_secrets(config).map_err(|error| error.to_string())?;
+    let secrets = runtime::load_secrets(config).map_err(|error| error.to_string())?;
     let spawn_query = |address: &str| {
         let (address, tls, secrets) = (address.to_owned(), tls.cloned(), secrets.clone());
         std::thread::spawn(move || query_member(&address, tls.as_ref(), secrets.as_ref()))
@@ -38,7 +38,7 @@ fn query_member(address: &str, tls: Option<&Arc<ClientConfig>>, secrets: Option<
     let resolved = resolved.ok_or_else(|| io::Error::other("it has no address"))?;
     let target =
         QueryTarget { address: resolved, host: host_of(address), tls, secrets, node: NodeId(0), key: None };
-    let response = drive::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
+    let response = runtime::query_peer(&target, &PeerQuery::Members, QUERY_TIMEOUT)?;
     MemberList::decode(&response).map_err(io::Error::other)
 }
 

@@ -5,8 +5,8 @@
 
 use std::path::PathBuf;
 
-use quorate_drive as drive;
-use quorate_drive::config;
+use quorate_runtime as runtime;
+use quorate_runtime::config;
 
 use crate::tools::{discovery, serve, zoo_cfg};
 
@@ -38,7 +38,7 @@ pub fn run(args: Args) -> Result<(), String> {
     if args.join && config.cluster.is_none() {
         config.cluster = Some(discovery::discover_cluster_id(&config)?);
     }
-    let (cluster, incarnation) = drive::format(&config, args.join).map_err(|e| e.to_string())?;
+    let (cluster, incarnation) = runtime::format(&config, args.join).map_err(|e| e.to_string())?;
     println!("node {} of cluster {cluster} can start in {}", config.node, config.data_dir.display());
     println!("this is its incarnation {incarnation}");
     if args.join {

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_drive::admin::token;
+use quorate_runtime::admin::token;
 use quorate_tls::Socket;
 use quorate_wire::response::{HEAD_MAX, HEADERS_MAX, take_head};
 use serde_json::Value;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
-use quorate_drive::{DataDir, FileDisk};
 use quorate_journal::superblock::{self, CopyError};
 use quorate_journal::{
     ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot,
 };
 use quorate_pipeline::{checkpoints, snapshot_files};
+use quorate_runtime::{DataDir, FileDisk};
 
 #[derive(clap::Args)]
 pub struct Args {

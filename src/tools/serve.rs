@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use quorate_base::Permissions;
-use quorate_drive as drive;
-use quorate_drive::config::{self, Config};
 use quorate_observe::audit;
 use quorate_observe::recent_log::{self, LogLine};
+use quorate_runtime as runtime;
+use quorate_runtime::config::{self, Config};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
@@ -40,18 +40,18 @@ impl Args {
 }
 
 pub fn run(args: Args) -> Result<(), String> {
-    drive::use_huge_pages();
+    runtime::use_huge_pages();
     let (config, warnings) = args.load_config()?;
     init_logging(config.log);
     for warning in warnings {
         tracing::warn!("zoo.cfg: {warning}");
     }
     let initial_config = config.clone();
-    let permissions_source = args.config.clone().map(|file| drive::PermissionsSource {
+    let permissions_source = args.config.clone().map(|file| runtime::PermissionsSource {
         file,
         read: Box::new(move || reload_config(&args, &initial_config)),
     });
-    drive::serve(config, permissions_source).map_err(|e| e.to_string())
+    runtime::serve(config, permissions_source).map_err(|e| e.to_string())
 }
 
 /// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
@@ -123,7 +123,7 @@ pub fn read_args_file(file: &Path, flag: &str) -> Result<config::Args, String> {
 
 /// Returns whether the data directory is already formatted. If so, the node id and cluster id on disk override those in `config`.
 pub fn load_owner(config: &mut Config) -> Result<bool, String> {
-    let owner = drive::data_dir_owner(config).map_err(|e| e.to_string())?;
+    let owner = runtime::data_dir_owner(config).map_err(|e| e.to_string())?;
     if let Some(node) = owner {
         (config.node, config.cluster) = (node, None);
     }

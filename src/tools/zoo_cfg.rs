@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use ensemble::Ensemble;
 use quorate_doors::native;
 use quorate_doors::zk::LocalSessionMode;
-use quorate_drive::config::{self, ClientAuth, Config};
 use quorate_realms::tree::servers::ServerSpec;
+use quorate_runtime::config::{self, ClientAuth, Config};
 use quorate_tls as tls;
 
 use crate::tools::serve;

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use hdrhistogram::Histogram;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
-use quorate_drive as drive;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
+use quorate_runtime as runtime;
 
 use super::{HEADER_LEN, SlotTable, scan_frames};
 
@@ -86,7 +86,7 @@ impl StageGroup for Client {
                     count
                 };
                 connection.unsent_frames += count;
-                let now = drive::now();
+                let now = runtime::now();
                 while count > 0 {
                     let (sent_at, remaining) =
                         connection.in_flight.front_mut().expect("an answer to nothing");
@@ -124,7 +124,7 @@ impl StageGroup for Client {
             }
             let Some(mut buffer) = connection.buffer.take() else { continue };
             (0..connection.unsent_frames).for_each(|_| buffer.extend_from_slice(&self.frame));
-            connection.in_flight.push_back((drive::now(), connection.unsent_frames));
+            connection.in_flight.push_back((runtime::now(), connection.unsent_frames));
             connection.unsent_frames = 0;
             ports.send(conn, buffer);
         }
@@ -146,6 +146,6 @@ impl StageGroup for Client {
     }
 
     fn is_done(&self) -> bool {
-        self.error.is_some() || self.has_dialled && drive::now() >= self.end
+        self.error.is_some() || self.has_dialled && runtime::now() >= self.end
     }
 }

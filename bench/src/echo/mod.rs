@@ -11,8 +11,8 @@ use std::net::{SocketAddr, TcpListener};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 use quorate_doors::native;
-use quorate_drive::config::Runtime;
-use quorate_drive::{self as drive, LoopSetup, LoopWaker};
+use quorate_runtime::config::Runtime;
+use quorate_runtime::{self as runtime, LoopSetup, LoopWaker};
 
 const HEADER_LEN: usize = 16;
 
@@ -55,12 +55,12 @@ pub fn run(args: Args) -> Result<(), String> {
     let counters = setup.counters.clone();
     if args.listen.is_some() {
         println!("echo listens at {address}");
-        drive::run(args.runtime, setup, server::EchoServer::default()).map_err(describe_error)?;
+        runtime::run(args.runtime, setup, server::EchoServer::default()).map_err(describe_error)?;
         return Ok(());
     }
     let runtime = args.runtime;
     let server = std::thread::spawn(move || {
-        let echo = drive::run(runtime, setup, server::EchoServer::default())?;
+        let echo = runtime::run(runtime, setup, server::EchoServer::default())?;
         Ok::<_, std::io::Error>((echo.frames, thread_cpu()))
     });
     let stats = run_client(&args, address).map_err(describe_error)?;
@@ -85,7 +85,7 @@ fn run_client(args: &Args, address: SocketAddr) -> std::io::Result<ClientStats> 
     let duration = Nanos((args.secs * 1e9) as u64);
     let client = client::Client::new(address, args.conns, args.depth, args.body, duration);
     let cpu_before = thread_cpu();
-    let client = drive::run(args.runtime, setup, client)?;
+    let client = runtime::run(args.runtime, setup, client)?;
     assert!(client.error.is_none(), "{}", client.error.unwrap_or_default());
     Ok(ClientStats {
         latency_ns: client.latency_ns,

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use quorate_base::ports::{BlockingDisk, Listener};
 use quorate_doors::native;
-use quorate_drive::config::Runtime;
-use quorate_drive::{self as drive, DataDir, FileDisk, LoopSetup, LoopWaker};
+use quorate_runtime::config::Runtime;
+use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
 
 const NODES: u8 = 3;
 const NATIVE_PORT: u16 = 7411;
@@ -127,7 +127,7 @@ fn serve(args: &Args, node: u8) -> Result<(), String> {
     let setup = LoopSetup { listeners, dir: Some(dir), ..LoopSetup::new(waker) };
     let ready_file = args.dir(node).join("ready");
     let stage_group = node::Node::new(node, args.address(PEER_PORT, LEADER), ready_file);
-    drive::run(Runtime::Ring, setup, stage_group).map_err(|e| to_text(&e))?;
+    runtime::run(Runtime::Ring, setup, stage_group).map_err(|e| to_text(&e))?;
     Ok(())
 }
 

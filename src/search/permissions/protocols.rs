@@ -6,8 +6,8 @@ use quorate_base::{NodeId, Rng};
 use quorate_calls::{Dictionary, RandomClient, ResponseCounts, admin, consul, dns, etcd, native, zk};
 use quorate_doors::StateView;
 use quorate_doors::zk::pages::COMMANDS;
-use quorate_drive::admin::ENDPOINTS;
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
+use quorate_runtime::admin::ENDPOINTS;
 
 use super::fixture::{self, Role};
 use super::state::Realm;

@@ -19,7 +19,7 @@ mod tls;
 
 use keys::KEYS;
 use quorate_doors::consul::VERSION;
-use quorate_drive as drive;
+use quorate_runtime as runtime;
 use raw_settings::EarlyExit;
 use settings::{Settings, StartupPlan};
 use std::os::unix::fs::DirBuilderExt;
@@ -64,7 +64,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
             }),
         );
     }
-    drive::use_huge_pages();
+    runtime::use_huge_pages();
     let mut plan = build_plan(settings, warnings)?;
     serve::init_logging(plan.config.log);
     for warning in &plan.warnings {
@@ -86,7 +86,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
         registrar.send(plan.definitions).map_err(|_| "there is no HTTP port to register services".to_owned())
     };
     let data_dir = plan.config.data_dir.clone();
-    let result = drive::serve_with(plan.config, None, Some(drive::Reloader::new(Vec::new(), reload)))
+    let result = runtime::serve_with(plan.config, None, Some(runtime::Reloader::new(Vec::new(), reload)))
         .map_err(|error| error.to_string());
     if plan.is_ephemeral {
         let _ = std::fs::remove_dir_all(data_dir);
@@ -126,7 +126,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
              snapshot save FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
         ));
     }
-    let (cluster, _) = drive::format(&plan.config, false).map_err(|error| error.to_string())?;
+    let (cluster, _) = runtime::format(&plan.config, false).map_err(|error| error.to_string())?;
     tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data_dir.display());
     Ok(())
 }

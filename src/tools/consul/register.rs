@@ -67,7 +67,7 @@ pub fn start(
         }
     };
     if let Some(endpoint) = endpoint {
-        quorate_drive::block_signals(); // Otherwise a SIGHUP that reaches this thread would end the process.
+        quorate_runtime::block_signals(); // Otherwise a SIGHUP that reaches this thread would end the process.
         std::thread::spawn(move || run(endpoint));
     }
     sender

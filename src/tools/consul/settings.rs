@@ -8,7 +8,7 @@ use quorate_base::keys::{Listen, default_conns_per_address};
 use quorate_base::parse_duration;
 use quorate_doors::consul::{LISTENER, TLS_LISTENER, datacenters};
 use quorate_doors::native;
-use quorate_drive::config::{self, ClientAuth, Config, HostTls};
+use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
 use serde_json::{Map, Value};
 
 use super::register::{Definition, Endpoint};
@@ -274,7 +274,7 @@ impl Settings {
     pub fn into_plan(mut self, extra_args: config::Args, cores: usize) -> Result<StartupPlan, String> {
         let is_ephemeral = self.data_dir.is_empty() && self.is_dev;
         if is_ephemeral {
-            let name = format!("quorate-consul-{:016x}", quorate_drive::random());
+            let name = format!("quorate-consul-{:016x}", quorate_runtime::random());
             self.data_dir = std::env::temp_dir().join(name).display().to_string();
         }
         if self.data_dir.is_empty() {

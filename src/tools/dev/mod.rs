@@ -37,10 +37,10 @@ pub struct Args {
     cores: Option<usize>,
     /// Disk space for all nodes together, such as 20G [default: the space of the file system]
     #[arg(long)]
-    disk: Option<quorate_drive::config::Size>,
+    disk: Option<quorate_runtime::config::Size>,
     /// Memory for each node, such as 2G [default: an equal share of four fifths of the machine's]
     #[arg(long)]
-    memory: Option<quorate_drive::config::Size>,
+    memory: Option<quorate_runtime::config::Size>,
 }
 
 #[derive(clap::Subcommand)]

@@ -9,9 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
 use quorate_doors as doors;
-use quorate_drive as drive;
-use quorate_drive::admin::token;
-use quorate_drive::config;
+use quorate_runtime as runtime;
+use quorate_runtime::admin::token;
+use quorate_runtime::config;
 
 use crate::tools::dev::path_error;
 use crate::tools::private_file;
@@ -92,7 +92,7 @@ impl Cluster {
         }
         let disk = match disk {
             Some(disk) => disk / u64::from(count),
-            None => drive::disk_space::space_per_node(dir, count.into()).map_err(|e| path_error(dir, e))?,
+            None => runtime::disk_space::space_per_node(dir, count.into()).map_err(|e| path_error(dir, e))?,
         };
         let port_offset = offset.unwrap_or(0);
         let online_cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -114,7 +114,7 @@ impl Cluster {
                 core_count: None,
                 connections,
                 disk,
-                memory: (drive::budget::default() / u64::from(count)).max(drive::budget::BUDGET_MIN),
+                memory: (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN),
             })
         };
         let mut spec = Cluster { nodes: (1..=count).map(spec).collect::<Result<_, _>>()? };
@@ -128,9 +128,9 @@ impl Cluster {
 
     /// Formats a startup error. `DiskTooSmall` reports the space for one node, so it is scaled to match `--disk`, which covers
     /// all nodes.
-    fn describe_error(&self, error: drive::StartError) -> String {
+    fn describe_error(&self, error: runtime::StartError) -> String {
         match (error, self.nodes.len() as u64) {
-            (drive::StartError::DiskTooSmall { available_mib, required_mib, .. }, count @ 2..) => format!(
+            (runtime::StartError::DiskTooSmall { available_mib, required_mib, .. }, count @ 2..) => format!(
                 "each of the {count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
                  on a file system with that much free space",
                 required_mib * count
@@ -142,7 +142,7 @@ impl Cluster {
     /// Bootstraps a new cluster by formatting the data directories and writing the configurations. The first node's configuration
     /// is written last and marks completion, so an interrupted bootstrap starts over.
     fn bootstrap(&self, dir: &Path) -> Result<(), String> {
-        let cluster = format!("{:016x}{:016x}", drive::random(), drive::random());
+        let cluster = format!("{:016x}{:016x}", runtime::random(), runtime::random());
         let members: Vec<String> = self
             .nodes
             .iter()
@@ -153,7 +153,7 @@ impl Cluster {
             .collect();
         let secret = dir.join("peer.secret");
         if !members.is_empty() {
-            let random_secret: String = (0..4).map(|_| format!("{:016x}", drive::random())).collect();
+            let random_secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
             let file = private_file::create(&secret);
             file.and_then(|mut file| writeln!(file, "{random_secret}"))
                 .map_err(|e| path_error(&secret, e))?;
@@ -179,7 +179,7 @@ impl Cluster {
             let args = config::Args::from_toml(&text).map_err(|e| e.to_string())?;
             let args = config::Args { disk: Some(config::Size(node.disk)), ..args };
             let node_config = args.check(1).map_err(|e| e.to_string())?;
-            drive::format(&node_config, false).map_err(|e| self.describe_error(e))?;
+            runtime::format(&node_config, false).map_err(|e| self.describe_error(e))?;
             std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
         }
         Ok(())
@@ -193,7 +193,7 @@ impl Cluster {
                 serve::load_config(Some(&node.config), config::Args::default(), config::Args::default())?;
             // A cluster created by an older release may have fewer doors.
             let has_listener = |name: &str| {
-                node_config.listen.iter().any(|(listener, _)| drive::door_name(*listener) == name)
+                node_config.listen.iter().any(|(listener, _)| runtime::door_name(*listener) == name)
             };
             node.ports.retain(|(door, _)| ["admin", "peer"].contains(door) || has_listener(door));
             for (door, port) in &mut node.ports {
@@ -202,7 +202,7 @@ impl Cluster {
                     _ => node_config
                         .listen
                         .iter()
-                        .find(|(listener, _)| drive::door_name(*listener) == *door)
+                        .find(|(listener, _)| runtime::door_name(*listener) == *door)
                         .map(|(_, address)| *address),
                 };
                 let existing =
@@ -256,7 +256,7 @@ impl Node {
             command.args(["--admin-write", "--consul-loopback-checks=true"]);
             command.arg("--memory").arg(configured.memory_limit.unwrap_or(spec.memory).to_string());
         }
-        command.envs([drive::tunables_env()]).env(token::ENV_VAR, &*TOKEN);
+        command.envs([runtime::tunables_env()]).env(token::ENV_VAR, &*TOKEN);
         command.stdin(Stdio::null()).stdout(copy(&log)?).stderr(log);
         // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
         command.process_group(0);

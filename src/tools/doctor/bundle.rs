@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use quorate_drive::config::Config;
+use quorate_runtime::config::Config;
 use quorate_wire::tar;
 use serde_json::{Value, json};
 

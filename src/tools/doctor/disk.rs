@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_base::{BlockMut, PAGE};
-use quorate_drive::config::Config;
-use quorate_drive::disk_space;
 use quorate_journal::{DiskSpace, LimitTooSmall, Params};
+use quorate_runtime::config::Config;
+use quorate_runtime::disk_space;
 
 use super::Report;
 use crate::tools::table::{format_bytes, format_millis};

@@ -1,7 +1,7 @@
 //! Checks the host's clock, io_uring and limits.
 
-use quorate_drive as drive;
-use quorate_drive::config::{Config, Runtime};
+use quorate_runtime as runtime;
+use quorate_runtime::config::{Config, Runtime};
 
 use super::Report;
 
@@ -21,7 +21,7 @@ pub fn check_clock(report: &mut Report) {
 }
 
 pub fn check_io_uring(config: &Config, report: &mut Report) {
-    match drive::probe_ring() {
+    match runtime::probe_ring() {
         _ if config.runtime == Some(Runtime::Poll) => {
             report.good("io_uring", "it is disabled (--runtime poll)")
         }
@@ -34,7 +34,7 @@ pub fn check_io_uring(config: &Config, report: &mut Report) {
                 true => format!("with {feature}"),
                 false => format!("without {feature} (Linux {since})"),
             };
-            report.good("io_uring", format!("allowed, {}", drive::ring_extras().map(describe).join(", ")));
+            report.good("io_uring", format!("allowed, {}", runtime::ring_extras().map(describe).join(", ")));
         }
     }
 }
@@ -45,7 +45,7 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
     let process = node_pid.map_or("self".into(), |pid| pid.to_string());
     let text = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap_or_default();
     let process = if node_pid.is_some() { "the node" } else { "a node that is started from here" };
-    let files_needed = drive::recommended_file_limit(config);
+    let files_needed = runtime::recommended_file_limit(config);
     match hard_limit(&text, "Max open files") {
         Some(limit) if limit < files_needed => report.warn(
             "open files",
@@ -55,7 +55,7 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
         Some(limit) => report.good("open files", format!("{process} may have {limit} open, {files_needed} are enough")),
         None => report.note("open files", "the limit cannot be read", "Run this as the node's user."),
     }
-    let locked_bytes = drive::locked_bytes(config.loops.len()) as u64;
+    let locked_bytes = runtime::locked_bytes(config.loops.len()) as u64;
     let kib = locked_bytes.div_ceil(1024);
     match hard_limit(&text, "Max locked memory") {
         _ if config.runtime == Some(Runtime::Poll) => {}

@@ -12,8 +12,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use quorate_base::date;
-use quorate_drive::config::{self, Config};
-use quorate_drive::{self as drive, DataDir, DirError, admin};
+use quorate_runtime::config::{self, Config};
+use quorate_runtime::{self as runtime, DataDir, DirError, admin};
 use quorate_tls as tls;
 use serde_json::{Value, json};
 
@@ -185,7 +185,7 @@ fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String, String> {
 
 /// Checks the members' secret and the certificates.
 fn check_credentials(config: &Config, report: &mut Report) {
-    match drive::load_secrets(config) {
+    match runtime::load_secrets(config) {
         Err(error) => report.error("secret", "bad", &error),
         Ok(None) => {}
         Ok(Some(_)) => report.good("secret", "the members' secret can be read"),
@@ -197,7 +197,7 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "bad", &error),
     };
-    let (now, warn_before) = (drive::wall_ms(), drive::wall_ms() + admin::EXPIRY_WARNING_MS);
+    let (now, warn_before) = (runtime::wall_ms(), runtime::wall_ms() + admin::EXPIRY_WARNING_MS);
     for tls::CertInfo { kind, file, expires_at, .. } in certs {
         let message = format!("the {kind} in {} is valid until {expires_at}", file.display());
         let remedy = "Renew it: a running node reloads it automatically.";

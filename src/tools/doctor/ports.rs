@@ -4,13 +4,13 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use quorate_drive as drive;
-use quorate_drive::config::Config;
+use quorate_runtime as runtime;
+use quorate_runtime::config::Config;
 
 use super::{Report, RunningNode};
 
 pub fn check(config: &Config, running: Option<&RunningNode>, report: &mut Report) {
-    let doors = config.listen.iter().map(|(door, address)| (drive::door_name(*door), *address));
+    let doors = config.listen.iter().map(|(door, address)| (runtime::door_name(*door), *address));
     let (mut free, mut node_ports) = (Vec::new(), Vec::new());
     for (door, address) in doors.chain(config.admin.map(|address| ("admin", address))) {
         let label = format!("{} ({door})", address.port());

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_drive::config::Config;
+use quorate_runtime::config::Config;
 use regex::Regex;
 
 const REDACTED: &str = "(left out)";
@@ -55,7 +55,7 @@ impl Redactor {
 
 #[cfg(test)]
 mod tests {
-    use quorate_drive::config::Args;
+    use quorate_runtime::config::Args;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use quorate_drive::DataDir;
+use quorate_runtime::DataDir;
 
 use super::settings::StartupPlan;
 use crate::tools::snapshot;

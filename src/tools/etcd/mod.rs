@@ -20,8 +20,8 @@ mod urls;
 
 use flags::{Effect, FLAGS};
 use quorate_doors::etcd::VERSION;
-use quorate_drive as drive;
-use quorate_drive::config::Config;
+use quorate_runtime as runtime;
+use quorate_runtime::config::Config;
 use raw_settings::{EarlyExit, RawSettings};
 use settings::{Settings, StartupPlan};
 
@@ -36,7 +36,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
     {
         return gateway::run(command, rest);
     }
-    drive::use_huge_pages();
+    runtime::use_huge_pages();
     let mut plan = match build_plan(args) {
         Ok(plan) => plan,
         Err(EarlyExit::Help) => {
@@ -61,7 +61,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
     for (paths, hosts, years) in std::mem::take(&mut plan.certs_to_generate) {
         self_signed::generate(&paths.cert, &paths.key, hosts, years)?;
     }
-    drive::serve(plan.config, None).map_err(|e| e.to_string())
+    runtime::serve(plan.config, None).map_err(|e| e.to_string())
 }
 
 /// Builds the node configuration from etcd flags and the environment. Used by imports.
@@ -130,7 +130,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<(), String> {
     } else {
         join::check_founder(plan)?;
     }
-    let (cluster, _) = drive::format(&plan.config, plan.is_joining).map_err(|e| e.to_string())?;
+    let (cluster, _) = runtime::format(&plan.config, plan.is_joining).map_err(|e| e.to_string())?;
     tracing::info!(
         "{} was empty, and has been formatted for node {} of cluster {cluster}",
         data_dir.display(),

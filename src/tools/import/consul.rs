@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use quorate_base::Index;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_doors::consul::default_node_name;
-use quorate_drive as drive;
-use quorate_drive::config;
 use quorate_realms::Machine;
 use quorate_realms::catalog::Catalog;
 use quorate_realms::catalog::restore::CatalogImporter;
+use quorate_runtime as runtime;
+use quorate_runtime::config;
 
 use crate::tools::import::SnapshotChunks;
 
@@ -50,7 +50,7 @@ pub fn run(args: Args) -> Result<(), String> {
     )
     .map_err(|error| format!("{}: {error}", args.file.display()))?;
     let encoder = Machine::with_catalog(catalog).freeze(Index(1));
-    let cluster = drive::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
+    let cluster = runtime::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));

@@ -14,12 +14,12 @@ use quorate_base::planted::{self, Bug};
 use quorate_base::{ClusterId, Index};
 use quorate_bolt::records::{self, Change};
 use quorate_bolt::{Database, Error, Source};
-use quorate_drive as drive;
-use quorate_drive::config;
-use quorate_drive::mover::{self, TempFile};
 use quorate_mover::{Spool, snapshot};
 use quorate_realms::Machine;
 use quorate_realms::kv::{Kv, KvImporter};
+use quorate_runtime as runtime;
+use quorate_runtime::config;
+use quorate_runtime::mover::{self, TempFile};
 use ring::hmac;
 
 use crate::tools::etcd_client::EtcdClient;
@@ -83,7 +83,7 @@ pub fn run(mut args: Args) -> Result<(), String> {
     if config.members.len() > 1 && config.cluster.is_none() {
         return Err("cluster: every founding member needs the same name; pass --cluster".into());
     }
-    let cluster = *config.cluster.get_or_insert_with(drive::random_cluster_id);
+    let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
     let (kv, stats) = match &args.file {
         Some(file) => read(file, args.bump_revision, cluster)?,
         None if config.members.len() > 1 => {
@@ -105,7 +105,7 @@ pub fn run(mut args: Args) -> Result<(), String> {
     };
     let revision = kv.revision();
     let encoder = Machine::with_kv(kv).freeze(Index(1));
-    let cluster = drive::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
+    let cluster = runtime::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
     println!(
         "{} changes up to revision {revision}, {} leases and {} users; node {} of cluster {cluster} can start in {}",
         stats.changes,
@@ -200,7 +200,7 @@ fn import_database<S: Source>(
     }
     users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
     if planted::is(Bug::RandomImportSecret) {
-        secret.update(b"", &drive::random().to_le_bytes());
+        secret.update(b"", &runtime::random().to_le_bytes());
     }
     import
         .set_auth(users, secret.finish())

@@ -7,11 +7,11 @@
 use std::path::{Path, PathBuf};
 
 use quorate_base::Index;
-use quorate_drive as drive;
-use quorate_drive::config;
 use quorate_realms::Machine;
 use quorate_realms::tree::import::log::{LogItem, LogReader};
 use quorate_realms::tree::import::{ImportError, ImportState, snapshot};
+use quorate_runtime as runtime;
+use quorate_runtime::config;
 
 use crate::tools::import::SnapshotChunks;
 use crate::tools::zoo_cfg;
@@ -72,7 +72,7 @@ pub fn run(args: Args) -> Result<(), String> {
     let (nodes, sessions, zxid) = (state.nodes.len(), state.sessions.len(), state.zxid);
     let tree = state.into_tree().map_err(|error| format!("{}: {error}", args.datadir.display()))?;
     let encoder = Machine::with_tree(tree).freeze(Index(1));
-    let cluster = drive::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
+    let cluster = runtime::import(&config, SnapshotChunks(encoder)).map_err(|e| e.to_string())?;
     println!(
         "{nodes} nodes and {sessions} sessions as of zxid 0x{zxid:x}; node {} of cluster {cluster} can start in {}",
         config.node,

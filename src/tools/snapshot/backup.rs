@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_base::{Nanos, date, parse_duration};
-use quorate_drive as drive;
 use quorate_journal::snapshot::Trailer;
+use quorate_runtime as runtime;
 
 use super::save;
 use crate::tools::nodes::AdminTargets;
@@ -65,7 +65,7 @@ impl BackupArgs {
             (Some(folder), _) => self.save_to_dir(folder, existing, nodes),
             (None, Some(command)) => {
                 // Only this user may read the folder: it contains all data of the cluster for a moment.
-                let folder = std::env::temp_dir().join(format!("quorate-{:016x}", drive::random()));
+                let folder = std::env::temp_dir().join(format!("quorate-{:016x}", runtime::random()));
                 let with_path = |error: io::Error| format!("{}: {error}", folder.display());
                 DirBuilder::new().mode(0o700).create(&folder).map_err(with_path)?;
                 let result = pipe_to_command(command, &folder.join(TEMP_FILE), existing, nodes);
@@ -81,7 +81,7 @@ impl BackupArgs {
         DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(with_path)?;
         let temp_path = folder.join(TEMP_FILE);
         let (trailer, source) = save::download(&temp_path, existing, nodes)?;
-        let path = folder.join(backup_name(&trailer, drive::wall_ms()));
+        let path = folder.join(backup_name(&trailer, runtime::wall_ms()));
         save::publish(&temp_path, &path).map_err(with_path)?;
         println!("{}", save::summary(&path, &trailer, &source));
         if let Some(keep) = self.keep {
@@ -103,7 +103,7 @@ fn pipe_to_command(
     nodes: &AdminTargets,
 ) -> Result<(), String> {
     let (trailer, source) = save::download(temp_path, existing, nodes)?;
-    let name = backup_name(&trailer, drive::wall_ms());
+    let name = backup_name(&trailer, runtime::wall_ms());
     let input = File::open(temp_path).map_err(|error| format!("{}: {error}", temp_path.display()))?;
     let mut shell = Command::new("sh");
     let result = shell.args(["-c", command]).env("QUORATE_BACKUP", &name).stdin(input).status();

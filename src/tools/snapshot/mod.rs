@@ -9,8 +9,8 @@ mod standalone;
 use std::path::{Path, PathBuf};
 
 use quorate_base::ClusterId;
-use quorate_drive as drive;
-use quorate_drive::config;
+use quorate_runtime as runtime;
+use quorate_runtime::config;
 pub use replay::replay_all;
 pub use save::publish;
 pub use standalone::load;
@@ -60,7 +60,7 @@ pub fn run(args: Args) -> Result<(), String> {
         Action::Save { file: None, existing, kept: backup, nodes } => backup.run(existing, nodes),
         Action::Verify { file } => {
             let (standalone, verified, _, (records, bytes)) =
-                standalone::read(&file, drive::budget::default() / 2)?;
+                standalone::read(&file, runtime::budget::default() / 2)?;
             println!(
                 "{}: cluster {}, batch {}, {records} records, {bytes} bytes of state: intact",
                 standalone.path.display(),
@@ -81,9 +81,9 @@ pub fn run(args: Args) -> Result<(), String> {
 
 /// Creates the data directory of a founding member from a snapshot.
 pub fn restore(file: &Path, config: &config::Config) -> Result<ClusterId, String> {
-    let memory_limit = config.memory_limit.unwrap_or_else(drive::budget::default) / 2;
+    let memory_limit = config.memory_limit.unwrap_or_else(runtime::budget::default) / 2;
     let (mut standalone, verified, machine, _) = standalone::read(file, memory_limit)?;
     let max_boot = machine.core().max_boot_count();
     drop(machine);
-    drive::format_from_snapshot(config, &verified, max_boot, &mut standalone).map_err(|e| e.to_string())
+    runtime::format_from_snapshot(config, &verified, max_boot, &mut standalone).map_err(|e| e.to_string())
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, Index, date};
-use quorate_drive::{DataDir, FileDisk};
 use quorate_journal::message::Base;
 use quorate_journal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, snapshot};
 use quorate_pipeline::{checkpoints, snapshot_files};
 use quorate_realms::machine::ApplyResult;
 use quorate_realms::{ApplyContext, Effects, Machine};
+use quorate_runtime::{DataDir, FileDisk};
 use quorate_state::Command;
 
 use super::publish;

@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, NodeId};
-use quorate_drive::config::{self, ClientAuth, Config, HostTls};
 use quorate_realms::tree::servers::ServerSpec;
+use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
 use quorate_tls as tls;
 
 use super::Environment;

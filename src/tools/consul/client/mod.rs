@@ -33,7 +33,7 @@ use std::time::Duration;
 pub use config::AgentConfig;
 use quorate_doors::consul::local::Registry;
 use quorate_doors::consul::secrets::SharedToken;
-use quorate_drive as drive;
+use quorate_runtime as runtime;
 use serde_json::{Map, Value};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -119,7 +119,7 @@ fn load_node_id(data_dir: &Path) -> Result<String, String> {
         return Ok(id.trim().into());
     }
     let id = quorate_realms::catalog::format_uuid(
-        &(u128::from(drive::random()) << 64 | u128::from(drive::random())).to_be_bytes(),
+        &(u128::from(runtime::random()) << 64 | u128::from(runtime::random())).to_be_bytes(),
     );
     write_atomically(&path, id.as_bytes()).map(|()| id)
 }

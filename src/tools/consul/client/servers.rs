@@ -76,7 +76,7 @@ impl ServerPool {
         };
         agent_config.servers.iter().for_each(|(host, port)| drop(servers.add(host, *port)));
         // Shuffle the list to spread the cluster's agents across its servers.
-        lock(&servers.servers).sort_by_cached_key(|_| quorate_drive::random());
+        lock(&servers.servers).sort_by_cached_key(|_| quorate_runtime::random());
         servers
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use quorate_doors::consul::local::{Call, without_deep_values};
-use quorate_drive as drive;
+use quorate_runtime as runtime;
 use serde_json::Value;
 
 use super::{Agent, lock};
@@ -52,13 +52,13 @@ impl SyncTasks {
 pub fn run_probes(agent: &Arc<Agent>) {
     let shared = agent.clone();
     let on_done = move |probe_id, status, output: String| {
-        if lock(&shared.registry).on_probe_result(drive::now(), probe_id, status, &output) {
+        if lock(&shared.registry).on_probe_result(runtime::now(), probe_id, status, &output) {
             shared.sync_tasks.add(SyncTask::Report);
         }
     };
     loop {
-        let probes = lock(&agent.registry).due_probes(drive::now(), on_done.clone());
-        probes.into_iter().for_each(drive::probe);
+        let probes = lock(&agent.registry).due_probes(runtime::now(), on_done.clone());
+        probes.into_iter().for_each(runtime::probe);
         std::thread::sleep(PROBE_TICK);
     }
 }

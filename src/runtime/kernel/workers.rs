@@ -134,7 +134,8 @@ impl Job {
             match attempt() {
                 Err(Errno::INTR) => {}
                 result => {
-                    break result.map_or_else(|error| -error.raw_os_error(), |transferred| transferred as i32);
+                    break result
+                        .map_or_else(|error| -error.raw_os_error(), |transferred| transferred as i32);
                 }
             }
         };
