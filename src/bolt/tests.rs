@@ -13,11 +13,11 @@ use super::format::CHECKSUM_BYTES;
 use super::records::{Change, KEY, KeyValue, META, Meta, Revision};
 use super::*;
 
-const UNCOMPACTED_DB: &[u8] = include_bytes!("../captured/fresh.db.gz");
-const COMPACTED_ONCE_DB: &[u8] = include_bytes!("../captured/once.db.gz");
-const COMPACTED_TWICE_DB: &[u8] = include_bytes!("../captured/twice.db.gz");
-const NO_KEYS_DB: &[u8] = include_bytes!("../captured/nothing.db.gz");
-const NESTED_DB: &[u8] = include_bytes!("../captured/nested.db.gz");
+const UNCOMPACTED_DB: &[u8] = include_bytes!("captured/fresh.db.gz");
+const COMPACTED_ONCE_DB: &[u8] = include_bytes!("captured/once.db.gz");
+const COMPACTED_TWICE_DB: &[u8] = include_bytes!("captured/twice.db.gz");
+const NO_KEYS_DB: &[u8] = include_bytes!("captured/nothing.db.gz");
+const NESTED_DB: &[u8] = include_bytes!("captured/nested.db.gz");
 
 fn load_fixture(file: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
